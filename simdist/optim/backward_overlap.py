@@ -1,9 +1,9 @@
-"""Updates that start during the backward pass, so that their messages travel while it still computes.
+"""Optimizer updates that start during the backward pass, to overlap their communication with it.
 
-A hook counts each parameter's gradients. Once those of a bucket have arrived as often as in the previous step, and the
-bucket before it has started, it sends its messages on process groups of its own. Nothing is written before ``step()``,
-which keeps the results only if no rank has changed an input since. Otherwise it computes the step again, so the
-updates never depend on the overlap.
+A hook counts how often each parameter's gradient is accumulated. A bucket of parameters starts its update, on its own
+process groups, once its counts reach those of the previous step and the preceding bucket has started. Nothing is
+written before ``step()``, which keeps the results only if no rank has changed an input in the meantime. Otherwise
+``step()`` recomputes the update, so the results never depend on the overlap.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.process_groups import ProcessGroups
 from simdist.optim.step_program import StepProgram, read_surprises
 
-#: The overlap is given up once this many steps, and this share of all, had to be repeated.
+#: Overlap is disabled once at least this many steps, and this fraction of all steps, had to be recomputed.
 _MAX_REPEATS = 2
 _MAX_REPEATED_SHARE = 0.1
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -44,7 +44,7 @@ class StepSource(Protocol):
 
 
 class _StartedBucket(NamedTuple):
-    """A bucket's step, with the parameters whose gradients it has read, and the checksums of all that it has read."""
+    """A bucket's running update, the parameters whose gradients it read, and the checksums of its inputs."""
 
     program: StepProgram
     ordered: OrderedRun
@@ -107,7 +107,7 @@ class BackwardOverlap:
         return self._encoding
 
     def catch_up(self) -> None:
-        """Start the buckets that other ranks may have started, so that the caller's next collective is in order."""
+        """Start every bucket that another rank may have started, so that all ranks issue collectives in one order."""
         while len(self._started) < len(self._stacks) - 1:
             self._start_early()
         wait_for_issuing()
@@ -116,12 +116,14 @@ class BackwardOverlap:
         """Complete and commit the started step, or return False if the caller must compute the step itself.
 
         Args:
-            stacks, grads: What the step updates, and its gradient shards.
+            stacks: The stacks that the step updates.
+            grads: The padded gradient shard of each parameter.
         """
         if not self._started:
             self._stacks = []
             return False
-        # Ranks may differ, as when only one clips. This small message travels beside those of the last bucket.
+        # An input may have changed on only some ranks, as with clipping, so the ranks vote. This small all-reduce
+        # overlaps with the collectives of the last bucket.
         votes = ProgramRun(self._groups.count(self._detect_changes(stacks, grads)), self._groups.by_axis)
         votes.advance(1)
         if self._is_expected(grads):
@@ -145,11 +147,11 @@ class BackwardOverlap:
         return is_current
 
     def _is_expected(self, grads: Mapping[Tensor, Tensor]) -> bool:
-        """Return whether the step updates the same parameters as the last one, which holds for all ranks or none."""
+        """Return whether the step updates the same parameters as the last one. All ranks get the same answer."""
         return grads.keys() == self._bucket_of.keys()
 
     def _detect_changes(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> Tensor:
-        """Return ``[1]``, which is one if an input of a started bucket has changed, without waiting for the device."""
+        """Return a flag of shape ``[1]``, set if a started bucket's inputs have changed, without a device sync."""
         source = self._source()
         assert source is not None
         updates = [update for one in self._started for update in one.program.updates]
@@ -180,7 +182,7 @@ class BackwardOverlap:
 
     @torch.no_grad()
     def _start_early(self) -> None:
-        """Start the next bucket, unless the script has changed the stacks, as it must on all ranks alike."""
+        """Start the next bucket, unless the script has changed the stacks, which it must do on all ranks or none."""
         source = self._source()
         assert source is not None
         if not (self._started or source._can_step([stack for own in self._stacks for stack in own])):
@@ -199,7 +201,7 @@ class BackwardOverlap:
         assert source is not None
         index = len(self._started)
         program = source._prepare_step(self._stacks[index], grads, self._encoding, is_early=True)
-        is_last = index == len(self._stacks) - 1  # it starts in step(), after which nothing changes
+        is_last = index == len(self._stacks) - 1  # the last bucket starts in step(), so its inputs cannot change
         checksums = torch.empty(0) if is_last else _summarize(program, grads, grads)
         ordered = OrderedRun(program.start_exchanges(grads, self._own_groups[index]), self._device, index)
         self._started.append(_StartedBucket(program, ordered, [*grads], checksums))
@@ -207,10 +209,10 @@ class BackwardOverlap:
 
 
 def _summarize(program: StepProgram, grads: Mapping[Tensor, Tensor], params: Iterable[Tensor]) -> Tensor:
-    """Return two sums of each gradient and weight that a step reads early, in place of a copy: ``[2 * tensors]``.
+    """Return two checksums of each gradient and weight that a step reads early; shape ``[2 * tensors]``.
 
-    That of the bits as integers reveals the smallest change. That of the values reveals new signs and exponents, which
-    can add up to a multiple of the integers' range.
+    Checksums avoid keeping copies. The sum of the bits as integers detects the smallest change. The sum of the values
+    detects changed signs and exponents, which can cancel out when the integer sum wraps around.
     """
     weights = [to_local(x) for one in program.updates if not one.is_in_place for x in one.stack.params.values()]
     sums = []

@@ -1,4 +1,4 @@
-"""Copies of a script's process groups, on which one bucket's collectives wait for no other's."""
+"""Copies of a script's process groups, so that the collectives of different buckets do not wait for each other."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import torch.distributed as dist
 
 from simdist.optim.collectives import AxisGroups
 
-#: All optimizers share the copies, which end with their original. Ranks would free an optimizer's own at different
-#: times, and PyTorch could then name no new group alike on all of them.
+#: All optimizers share the copies, which live as long as the original group. Copies owned by one optimizer would be
+#: freed at different times on different ranks, and PyTorch would then name new groups inconsistently.
 _COPIES: WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] = WeakKeyDictionary()
 
 
 def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[AxisGroups]:
-    """Return ``count`` copies of the groups of each axis, with their timeouts. This communicates if some are new."""
+    """Return ``count`` copies of each axis's group, with the same timeout. Creating missing copies is collective."""
     missing = {group: count - len(_COPIES.setdefault(group, [])) for group in groups.values()}
     if max(missing.values()) > 0:
         _align_group_counts(groups, device)
@@ -34,7 +34,7 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
 
 
 def _align_group_counts(groups: AxisGroups, device: torch.device) -> None:
-    """Give all ranks equally many process groups, because that number enters the name under which a new one meets."""
+    """Give all ranks the same number of process groups, from which PyTorch derives a new group's rendezvous name."""
     own = len(dist.distributed_c10d._world.pg_names)
     largest = torch.tensor(own, device=device)
     for group in groups.values():

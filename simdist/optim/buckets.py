@@ -1,7 +1,7 @@
 """Division of a script's parameters into buckets, in the order in which the backward pass completes their gradients.
 
-A script has no FSDP units to go by, so each parameter group is divided evenly, from its end. A parameter in the wrong
-bucket only delays that bucket.
+The order of the backward pass is unknown, so each parameter group is divided evenly, starting from its last parameter.
+A parameter in the wrong bucket only delays that bucket.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from simdist.optim.param_stack import ParamStack
 from simdist.optim.param_state import describe_fields
 from simdist.parallelism.update_batches import are_divisible, find_smallest_batch
 
-#: These belong to FSDP's root unit, which is reduced last. A tied head is not complete before then either.
+#: Roles in FSDP's root unit, whose gradients are reduced last. The gradient of a tied head is also complete only then.
 _LAST_ROLES = ("embedding", "head")
 
 
@@ -38,10 +38,10 @@ def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: in
 def split_by_bucket(
     stack: ParamStack, parts: Sequence[dict[str, Tensor]], buckets: Mapping[Tensor, int]
 ) -> list[dict[str, Tensor]]:
-    """Divide each part of a stack further, into whole multiples of the smallest batch that its rule allows."""
+    """Split each of a stack's ``parts`` by bucket, in multiples of the smallest batch that its rule can update."""
     if len({buckets[param] for param in stack.params.values()}) == 1:
         return list(parts)
-    if any(field.kind == "opaque" for field in describe_fields(stack)):  # such a state loads only into the same stack
+    if any(field.kind == "opaque" for field in describe_fields(stack)):  # opaque state cannot be split
         return list(parts)
     grain = find_smallest_batch(stack.assignment, are_divisible).parameters
     result = []

@@ -41,9 +41,9 @@ def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]
 
 
 def _regroup_stacked(current: Groups, saved: Groups) -> Groups:
-    """Return the parameters in the ``saved`` groups if those differ only by treating stacks as vectors, else none.
+    """Regroup the parameters as in ``saved`` if it differs only by the role ``vector`` for ``stacked``; else ``[]``.
 
-    Releases up to 0.4.0 estimated the role ``vector`` for experts.
+    Checkpoints of releases up to 0.4.0 have the role ``vector`` for stacked expert weights.
     """
     names = [group.get("param_names", ()) for group in saved]
     old = {name: group.get("role") for group, own in zip(saved, names, strict=True) for name in own}
@@ -70,7 +70,7 @@ def select_entries(
     """Return this rank's part of the ``saved`` entries.
 
     Args:
-        origin: Where they were saved, if that is recorded.
+        origin: The mesh and rank that saved the entries, if the checkpoint records them.
         exported: The tensors of the optimizer's last state dict, if any.
 
     Raises:
@@ -95,7 +95,8 @@ def select_entries(
             selected[param] |= deepcopy(entry)
             # Without an origin, the checkpoint may have had no compressor, which then starts afresh.
             compressed += [] if origin is None else select_rank_keys(entry).values()
-    # A broadcast to other shards fills the rule's residuals, but not the compressor's, whose keys name the shard.
+    # Broadcasting a state dict to a different number of shards fills in the rule's residuals, but not the compressor's,
+    # whose keys name the shard.
     is_resharded = origin is not None and origin.replicas > 1 and origin.shards != own.shards
     required = [per_rank + compressed, compressed if is_resharded else []]
     if exported is not None and origin != exported.origin and any(map(exported.are_untouched, required)):
@@ -113,7 +114,7 @@ def select_entries(
 
 
 def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> None:
-    """Raise InputError if a loader has restored the step count, but not a state that the first step creates."""
+    """Raise InputError if a loader restored the step count but not the state that the first step creates lazily."""
     fields = describe_fields(stack)
     counts = [entry.get(field.key) for field in fields if field.kind == "scalar"]
     for field in fields:
@@ -128,7 +129,7 @@ def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> Non
 def _select_rule_state(
     stack: ParamStack, name: str, entry: Mapping[str, Any], origin: Origin, own: Origin
 ) -> dict[str, Any]:
-    """Return a parameter's entry without the other ranks' keys, or with their mean if the replicas have changed."""
+    """Return this rank's keys of a parameter's entry, averaging the replicas' residuals if they cannot be kept."""
     fields = describe_fields(stack)
     foreign = select_rank_keys(entry).keys() - {field.key for field in fields}
     selected = {key: x for key, x in entry.items() if key not in foreign}
@@ -161,6 +162,6 @@ def _select_rule_state(
         # PyTorch's loaders fill the keys that a checkpoint lacks from the optimizer itself.
         if field.averages and field.name in selected:
             selected.pop(field.key, None)
-    # The error for a missing key lists those that the entry has.
+    # If a key is missing, return the whole entry, so that the later error can list the keys that it has.
     lacks_key = any(field.key not in selected and field.name not in selected for field in fields if field.averages)
     return dict(entry) if lacks_key else selected

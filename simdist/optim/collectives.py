@@ -32,7 +32,7 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
     """The process group of each mesh axis, by name.
 
     Attributes:
-        sent: The axis and this rank's bytes of each collective so far. Several threads may append to it.
+        sent: The axis name and the bytes sent by this rank, for each collective so far. Several threads may append.
     """
 
     def __init__(self, groups: Mapping[str, dist.ProcessGroup], sent: list[tuple[str, float]] | None = None) -> None:
@@ -41,12 +41,12 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
 
 
 class ProgramRun(Generic[T]):
-    """A program that can pause while its collectives are in flight. Those of a wave are in flight concurrently.
+    """A running program that can pause while collectives are in flight. A wave's collectives run concurrently.
 
     Args:
-        factor_dtype: The dtype in which a rule's payloads of kind ``factors`` are sent and summed, if not their own.
-        fuses: Whether a wave's all-gathers on one axis become one, and likewise its all-reduces of each dtype. A
-            process group runs its collectives in turn, so each would otherwise wait for the link's latency.
+        factor_dtype: The dtype in which low-rank factors are sent and summed, or None for their own dtype.
+        fuses: Whether to fuse a wave's all-gathers on each axis, and its all-reduces of each axis and dtype. A process
+            group runs its collectives in turn, so each would otherwise pay the link's latency.
 
     Attributes:
         exchanges: The number of waves so far that have crossed between replicas.
@@ -66,7 +66,7 @@ class ProgramRun(Generic[T]):
         self._result: T | None = None
 
     def advance(self, exchanges: int | None) -> None:
-        """Run until so many exchanges are issued, without waiting for the last of them, or else to the end.
+        """Run until ``exchanges`` exchanges are issued in total, without waiting for the last; if None, to the end.
 
         Raises:
             ProgramError: If the program requests anything but compute and collectives on these axes.
@@ -108,7 +108,7 @@ def _start_wave(
     """Start the collectives of a wave, and return a function that waits for the result of each request."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
-        if not isinstance(request, Compute):  # that only describes work for the simulated clock
+        if not isinstance(request, Compute):  # compute requests only matter to the simulated clock
             message = _make_message(request, groups, factor_dtype)
             groups.sent.append((message.request.axis.name, message.sent_bytes))
             batches[message.fusion_key if fuses and message.fusion_key else index][index] = message
@@ -147,13 +147,13 @@ class _Message(NamedTuple):
 
     @property
     def sent_bytes(self) -> float:
-        """The bytes that a rank sends on a ring, in the mean over the ranks."""
+        """The bytes that a rank sends with a ring algorithm, averaged over the ranks."""
         size = self.request.axis.size
         copies = size if self.is_gathered else 2 if isinstance(self.request, Reduce) else 1
         return self.sent.nbytes * copies * (size - 1) / size
 
     def finish(self, received: Tensor) -> Tensor:
-        """Return the request's result, given the output of :func:`_start_collective` or one like it."""
+        """Return the request's result, given this message's part of the collective's output."""
         request = self.request
         if isinstance(request, Reduce) and self.is_gathered:
             received = received[0] + received[1]
@@ -193,7 +193,7 @@ def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], l
         work.wait()
         if len(parts) == 1:
             return [received]
-        # The copies are aligned for their dtypes, and do not share one buffer.
+        # Copy the parts, so that each is aligned for its dtype and has its own storage.
         outputs = [x.clone(memory_format=torch.contiguous_format) for x in received.split([*map(len, parts)], -1)]
         return [
             x.view(-1).view(sent.dtype).view((*received.shape[:-1], *sent.shape))
@@ -208,7 +208,7 @@ def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[Any,
     request, x = message
     size = request.axis.size
     if isinstance(request, Reduce | Broadcast) and not message.is_gathered:
-        # These work in place, and the program may still use its tensor.
+        # all_reduce and broadcast work in place, and the program may still use its tensor.
         out = x.clone(memory_format=torch.contiguous_format)
         if isinstance(request, Reduce):
             return dist.all_reduce(out, group=group, async_op=True), out

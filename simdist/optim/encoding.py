@@ -65,15 +65,15 @@ class Encoding:
     """The codecs and the compressor of one optimizer. Their state is in the optimizer's ``state``.
 
     Attributes:
-        step: The number of the step for which :meth:`begin_step` made this copy, which keys the codecs' noise.
-        purpose: The ledger's name for the messages, which also keys that noise.
-        interval: The steps of the job for each one of this optimizer.
+        step: The step for which :meth:`begin_step` made this copy. It seeds the random numbers of stochastic codecs.
+        purpose: The label of the compressor's messages in a scenario's ledger. It also seeds those random numbers.
+        interval: Number of training steps per step of this optimizer; more than one for an outer optimizer.
 
     Raises:
         InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
     """
 
-    #: Class attributes, because earlier pickles lack them.
+    #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     purpose = "grad_reduce"
     interval = 1
 
@@ -89,7 +89,7 @@ class Encoding:
         self._method: Aggregation | None = arguments.compression
         self._groups = groups
         self._seed = seed
-        #: The latest state of each parameter, which gives the plain data in the optimizer's ``state`` its classes.
+        #: Each parameter's latest compressor state, the template for rebuilding the plain data in ``optimizer.state``.
         self._templates: dict[tuple[str, torch.dtype, torch.device], Any] = {}
         self._entries: State = {}
         self._results: Entries = {}
@@ -130,12 +130,12 @@ class Encoding:
         return following
 
     def commit(self, params: Collection[Tensor]) -> None:
-        """Write the compressors' new states, and count the step in the entries of ``params``."""
+        """Write the compressors' new states and the step number to the entries of ``params``."""
         for param, step in zip(params, torch.full([len(params)], self.step).unbind(), strict=True):
             self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
-        """Raise InputError if a group's pattern matches no parameter, and warn about groups without effect."""
+        """Raise InputError if a compression group matches no parameter, and warn about groups without effect."""
         if self._method is None:
             return
         roles = {name: target.role for target in targets for name in target.stack.params}
@@ -150,7 +150,7 @@ class Encoding:
             warnings.warn(note, stacklevel=1)
 
     async def apply_codecs(self, program: Coroutine[Any, Any, T]) -> T:
-        """Run ``program`` with its collectives in the ``wire`` codecs."""
+        """Run ``program``, encoding the payloads of its collectives with the ``wire`` codecs."""
 
         def replace_request(request: Request) -> Coroutine[Any, Any, Tensor] | None:
             if not isinstance(request, Collective) or request.label.free or request.label.wire not in self.wire:
@@ -171,7 +171,7 @@ class Encoding:
         return list(batches.values())
 
     async def compress(self, batch: Batch, grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
-        """Return the mean of each padded gradient shard of a batch."""
+        """Return the compressed mean over replicas of each padded gradient shard in ``batch``."""
         method = batch[0][1]
         named = {link.name: grads[param] for param, _, link in batch}
         states = {link.name: self._get_state(param, method, link) for param, _, link in batch}
@@ -187,7 +187,7 @@ class Encoding:
         template = self._templates[link.name, param.dtype, param.device]
         if (plain := self._entries[param].get(_make_key(link))) is None:
             return template
-        dtypes = {x.dtype for x in iter_tensors(template)}  # they change with the model's
+        dtypes = {x.dtype for x in iter_tensors(template)}  # the model may have been cast since the last step
         plain = tree_map_only(Tensor, lambda x: x if x.dtype in dtypes else x.to(param.dtype), plain)
         return _restore(template, plain, method, link)
 
@@ -210,10 +210,10 @@ class Encoding:
                 yield param, method, link
 
     def select_state(self, targets: Sequence[Target], saved: Entries, is_own: bool) -> Entries:
-        """Return this rank's part of a checkpoint. A compressor that it did not have starts afresh.
+        """Return this rank's part of a checkpoint. A compressor without saved state starts afresh.
 
         Args:
-            is_own: Whether no other rank or mesh is recorded as the checkpoint's origin.
+            is_own: Whether the checkpoint was saved by this rank on this mesh, or does not record its origin.
 
         Raises:
             InputError: If a compressor's state belongs to another method, or lacks ranks that this one needs.
@@ -256,7 +256,8 @@ def _select_rank(
     mesh = link.worker.mesh
     own = MeshShape(mesh.replicas.size, mesh.shards.size)
     meshes = {MeshShape(*map(int, match.groups())) for match in map(_STATE_KEY.fullmatch, found) if match}
-    # PyTorch's loaders fill the keys that a checkpoint lacks from the optimizer itself, so another mesh comes first.
+    # PyTorch's loaders fill the keys that a checkpoint lacks from the optimizer itself, so keys of another mesh, which
+    # must be from the checkpoint, take precedence.
     old = next(iter(meshes - {own}), own)
     keys = [[_format_key(replica, shard, old) for shard in range(old.shards)] for replica in range(old.replicas)]
     for key in [_make_key(link)] if old == own else chain.from_iterable(keys):

@@ -14,7 +14,7 @@ from simdist.parallelism.grad_clipping import EPS
 
 
 class Clipping(NamedTuple):
-    """The largest norm of each replica's own gradient if ``is_per_replica``, and otherwise of their mean."""
+    """Gradient clipping to the norm ``limit``: of each replica's own gradient if ``is_per_replica``, else the mean."""
 
     limit: float
     is_per_replica: bool
@@ -31,7 +31,8 @@ async def compute_norm(stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tens
     """Return the norm of this replica's gradient, given its padded shards, in at least float32.
 
     Args:
-        of_mean: Whether to average the gradients that a rule would keep apart first, for the norm alone.
+        of_mean: Whether to first average the gradients that stay local to a replica because their rule synchronizes the
+            replicas itself. The mean is used only for the norm.
     """
     by_axis: dict[str | None, list[Tensor]] = defaultdict(list)
     for stack in stacks:

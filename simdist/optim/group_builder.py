@@ -33,12 +33,12 @@ class GroupBuilder:
 
     Attributes:
         names: The name of each parameter in ``param_groups``.
-        is_partition: Whether the optimizer is one rank's part of a ``ZeroRedundancyOptimizer``, which requires the
-            groups that it passes to stay as they are.
+        is_partition: Whether the optimizer is one rank's part of a ``ZeroRedundancyOptimizer``, which does not allow
+            its parameter groups to be split.
         needs_ddp_check: Whether parameters were replaced since the last step, so that the wrappers may have changed.
     """
 
-    #: The group keys that a warning has named. It is a class attribute because earlier pickles lack it.
+    #: The group keys that were already warned about. The default is for pickles from earlier releases.
     _reported_keys: frozenset[str] = frozenset()
 
     def __init__(self, module: nn.Module | None, patterns: Mapping[str, str]) -> None:
@@ -79,7 +79,8 @@ class GroupBuilder:
         groups = []
         # The matrices come first, because scripts log the learning rate of the first group.
         for role in sorted(by_role, key=lambda role: role != "matrix"):
-            rates, params = get_default_rates(rule, role), by_role[role]
+            rates = get_default_rates(rule, role)
+            params = by_role[role]
             own = {"params": params, "role": role, "param_names": [self.names[param] for param in params]}
             groups.append(group := ParamGroup({**rates, **param_group, **own}, rule))
             for key in rates:
@@ -88,7 +89,7 @@ class GroupBuilder:
         return groups
 
     def follow_edits(self, rule: Rule, groups: Sequence[dict[str, Any]]) -> None:
-        """Update the names after a script has edited ``groups``, and add the keys that its own groups lack."""
+        """Update the names after a script has edited ``groups``, and fill in missing roles and rates."""
         for group in groups:
             if not isinstance(given := group["params"], list):
                 group["params"] = [given] if isinstance(given, Tensor) else list(given)
@@ -122,10 +123,10 @@ class GroupBuilder:
                 )
 
     def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Check the groups, to which a script can add until it takes a step. Warn once if none has a hidden matrix.
+        """Validate the groups, which may grow until the first step. Warn once if none has a hidden matrix.
 
         Raises:
-            InputError: If a rate is invalid, or parameters are flattened or missing.
+            InputError: If a learning rate or weight decay is invalid, or parameters are flattened or missing.
         """
         check_rates(groups)
         if self._unassigned:
@@ -157,7 +158,7 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """Make an estimated stack of matrices a vector, with a warning, if the rule does not support it."""
+        """Change an inferred role ``stacked`` to ``vector``, with a warning, if the rule does not support the shape."""
         name = self.names[param]
         try:
             shape = tuple(param.shape)

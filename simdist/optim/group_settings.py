@@ -16,14 +16,16 @@ from simdist.settings import describe_first_error
 _TORCH_KEYS = frozenset({"betas", "eps", "amsgrad", "momentum", "nesterov", "dampening", "differentiable"})
 #: Settings that scripts change in every step. Only whether they are zero affects the layout of the state.
 _COEFFICIENTS = frozenset({"betas", "beta", "eps", "momentum", "mu"})
-#: The two rates are passed in each step, and scripts use ``name`` to label groups.
+#: Keys that do not configure the rule: ``lr`` and ``weight_decay`` are passed in each step, and scripts use ``name`` to
+#: label groups.
 _NOT_FORWARDED = frozenset({"name", "lr", "weight_decay"})
 
 
 class ParamGroup(dict[str, Any]):
-    """An entry of ``param_groups``, in which settings that the group does not override can also be read.
+    """An element of ``param_groups`` that falls back to the rule's settings for keys that it does not have.
 
-    They are not stored, because ``torch.distributed.checkpoint`` would then reject checkpoints that lack them.
+    The rule's settings are not stored in the dict, because ``torch.distributed.checkpoint`` would then reject
+    checkpoints that lack them.
     """
 
     def __init__(self, entries: Any = (), rule: Rule | None = None) -> None:
@@ -55,7 +57,7 @@ def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
 
 
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
-    """Return the rule for a group's role, with the group's own settings other than the two rates."""
+    """Return the rule for a group's role, with the group's overrides except ``lr`` and ``weight_decay``."""
     rule = _get_role_rule(rule, group["role"])
     own = {key: group[key] for key in (vars(rule).keys() & group.keys()) - _NOT_FORWARDED}
     if group.get("momentum") is not None and (key := _find_momentum_key(rule)):
@@ -76,7 +78,7 @@ def have_same_layout(first: Rule, second: Rule) -> bool:
 
 
 def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
-    """Raise InputError if a rate is not a number. As in ``torch.optim``, a schedule may take it below zero."""
+    """Raise InputError if ``lr`` or ``weight_decay`` is not a number. As in ``torch.optim``, it may be negative."""
     for index, group in enumerate(groups):
         for key in ("lr", "weight_decay"):
             try:
@@ -88,7 +90,7 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:
     """Return a message for each setting in ``groups`` that has no effect, by key.
 
-    Scripts and schedulers assign a key in all groups, so it is enough that one of them uses it.
+    Scripts and schedulers assign a key in all groups, so a key is reported only if no group uses it.
 
     Args:
         fixed: The constructor's arguments that a group cannot override.
@@ -101,7 +103,7 @@ def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed:
         own = _get_role_rule(rule, group["role"])
         for key in sorted(known & group.keys()):
             if key == "auxiliary":
-                # It takes effect only in a rule that delegates some of its matrices.
+                # This key takes effect only in a rule that delegates some of its matrices to the auxiliary optimizer.
                 if key in vars(own) and type(own).suited is not Rule.suited:
                     used.add(key)
                 elif not _keeps_auxiliary(rule, group[key]):

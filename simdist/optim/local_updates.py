@@ -32,11 +32,11 @@ _STEPS = "local_steps"
 
 
 class OuterLoop(NamedTuple):
-    """What a scenario's schedule does at the end of each round of ``every`` steps.
+    """The outer step that a scenario's schedule takes after each round of ``every`` local steps.
 
     Attributes:
-        wire, compression: How the changes and the outer optimizer's own messages are sent.
-        compute_matrix_scale: Returns the factor on an outer matrix optimizer's rate, given the number of steps taken.
+        wire, compression: The codecs and the compressor for the weight changes and the outer optimizer's messages.
+        compute_matrix_scale: Maps the number of local steps to a factor on an outer matrix optimizer's learning rate.
     """
 
     every: int
@@ -51,9 +51,10 @@ class _OuterOptimizer(RuleOptimizerBase):
 
 
 class LocalUpdateOptimizer(RuleOptimizerBase):
-    """Steps ``rule`` on each replica's own gradients, and then ``loop``. See :class:`simdist.optim.OrthDion`.
+    """An optimizer that applies ``rule`` to each replica's own gradients, and the outer step ``loop`` once a round.
 
-    Its state includes this replica's weights, because within a round a trainer saves only those of the first.
+    The other arguments are those of :class:`simdist.optim.OrthDion`. The state dict includes this replica's weights,
+    because replicas differ within a round and a trainer saves only the first replica's model.
     """
 
     _is_local = True
@@ -98,7 +99,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
         return {name: param for stack in self._cache.stacks for name, param in stack.params.items()}
 
     def _prepare_outer(self) -> _OuterOptimizer:
-        """Return the outer optimizer, with an anchor for each trained parameter. The first step fixes them."""
+        """Return the outer optimizer, with an anchor per trained parameter. It is rebuilt until the first step."""
         params = self._get_trained()
         if self._outer is None or not self._local_steps:
             self._anchors = {name: _create_anchor(param) for name, param in params.items()}
@@ -199,7 +200,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
 
 
 def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
-    """Return a copy of a parameter, or of other values for its shard, on the mesh of this replica alone."""
+    """Return a copy of ``param``, or of ``shard`` in its layout, on a mesh that spans only this replica."""
     values = (to_local(param) if shard is None else shard).detach()
     if isinstance(param, DTensor) and find_split_dims(param):
         return distribute_rows(values.to(param.device, param.dtype), param, is_per_replica=True).requires_grad_()
@@ -207,7 +208,7 @@ def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
 
 
 def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
-    """Return a parameter group for each role that ``groups`` give to the anchors' names."""
+    """Return the anchors as one parameter group per role, taking each anchor's role from ``groups`` by name."""
     by_role: dict[str, list[tuple[str, Tensor]]] = {}
     for group in groups:
         for name in filter(anchors.__contains__, group["param_names"]):

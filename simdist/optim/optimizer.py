@@ -50,7 +50,7 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     """Base class that adapts a rule to the interface of ``torch.optim``. :class:`OrthDion` describes the arguments."""
 
-    #: Class attributes, because earlier pickles lack them.
+    #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     _encoding: Encoding | None = None
     _overlap: BackwardOverlap | None = None
     _consolidated: Entries | None = None
@@ -94,7 +94,9 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         for key, value in {"buckets": buckets, "one_hop": one_hop}.items():
             if value:
                 self._process_groups.require_replicas(key)
-        self._seed, self._factor_dtype, self._find_unused = seed, factor_dtype, find_unused_parameters
+        self._seed = seed
+        self._factor_dtype = factor_dtype
+        self._find_unused = find_unused_parameters
         if getattr(rule, "factor_codec", None) is not None:
             self._process_groups.require_replicas("factor_codec")
         if wire or compression is not None:
@@ -129,12 +131,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def sent_bytes(self) -> dict[str, int]:
         """The bytes that this rank sent for the last step, by axis, such as ``{"replicas": 4096, "shards": 512}``.
 
-        They are counted for ring collectives, like the ledger's ``sent_bytes_per_worker``, and without FSDP's own.
+        The count assumes ring algorithms, like the ledger's ``sent_bytes_per_worker``, and excludes FSDP's collectives.
         """
         return dict(self._sent_bytes)
 
     def _take_over(self) -> bool:
-        """Suspend the wrappers' all-reduce, and return whether it has run in the last backward pass."""
+        """Suspend the gradient all-reduce of DDP or HSDP, and return whether it ran in the last backward pass."""
         if "replicas" in self._process_groups.by_axis:
             register_averaging_optimizer(self)
         return self._wrappers.take_over()
@@ -212,13 +214,14 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         if self._builder.needs_ddp_check:
             self._wrappers.check_parameters()
             self._builder.needs_ddp_check = False
-        # A wrapper that came after the first step, or that another optimizer has used, has averaged once more.
+        # A DDP or HSDP wrapper has already averaged this step's gradients if it is new or another optimizer used it.
         are_averaged = self._take_over()
         groups.check_late_start()
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         fixed |= {"buckets": self._cache.buckets}
         self._builder.report_unused_keys(self.rule, self.param_groups, fixed)
-        found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
+        found_inf = getattr(self, "found_inf", None)
+        scale = getattr(self, "grad_scale", None)
         is_finite = not isinstance(found_inf, Tensor) or unscale_gradients(names, groups, found_inf, scale)
         grads = collect_gradients(self._cache.stacks, groups, self._find_unused) if is_finite else {}
         if not is_finite and (scaler := find_calling_scaler()) is not None:
@@ -252,8 +255,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def compute_grad_norm(self) -> Tensor:
         """Return the mean of the replicas' gradient norms, which is equal on all ranks. All ranks must call it.
 
-        With ``replicas``, each has its own gradient, so use this to decide whether to skip a step. It is not finite if
-        any gradient is not, and sends one number between the replicas.
+        With ``replicas``, each replica has its own gradient, so use this common value to decide whether to skip a step.
+        The result is not finite if any gradient is not. Only one number is sent between the replicas.
         """
         if self._overlap is not None:
             self._overlap.catch_up()
@@ -279,7 +282,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @contextmanager
     def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
-        """Warn if the replicas have equal gradients at first, or in a few steps other weights or lost updates."""
+        """Warn about equal first gradients on the replicas and, periodically, unequal weights or lost updates."""
         self._steps += bool(grads)
         is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
         with ExitStack() as checks:
@@ -306,7 +309,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
-        """Return whether ``stacks`` are still the optimizer's, without rebuilding any, which may communicate."""
+        """Return whether ``stacks`` are still valid. This never rebuilds a stack, because that may communicate."""
         self._builder.follow_edits(self.rule, self.param_groups)
         is_current = self._cache.follow_coefficients(self.rule, self.param_groups, self.state)
         return is_current and set(stacks) <= set(self._cache.stacks)
@@ -317,7 +320,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         # A rule may delegate some shapes to another one, whose learning rate follows the same schedule.
         chosen = rule.suited(stack.assignment.shape)
         lr = float(group["lr"]) * (chosen.lr / rule.lr)
-        # A wrapped torch optimizer has this setting itself.
+        # A rule that wraps a torch optimizer applies ``maximize`` itself.
         negates = bool(group.get("maximize")) and not hasattr(rule, "maximize")
         return UpdateSettings(chosen, lr, float(group["weight_decay"]), negates)
 
@@ -350,7 +353,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._rounded_roles = set()
             for views in self._cache.views:
                 views.publish(self.state)
-            # A copy of DDP has no hook, and is still incomplete here if its module refers to this optimizer.
+            # A copied DDP module has lost its communication hook. If it refers to this optimizer, it is not yet fully
+            # restored at this point.
             self._builder.needs_ddp_check = True
             self._wrappers = WrapperControl(self._process_groups, self._builder.names, None, None)
             if hasattr(self._process_groups.ddp, "reducer"):
@@ -366,8 +370,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, without communication, for ``torch.save`` or ``torch.distributed.checkpoint``.
 
-        With ``replicas``, each has its own residuals. So either all ranks save, or they first call
-        :meth:`consolidate_state_dict`.
+        With ``replicas``, each replica has its own residuals. Either save on all ranks, or call
+        :meth:`consolidate_state_dict` on all ranks first.
         """
         with _allow_version_counters():
             self._refresh()
@@ -380,7 +384,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """Send the state that differs between ranks to rank 0. All ranks must call it.
 
         Until the next step, rank 0's ``state_dict()`` resumes every replica exactly, and can also be loaded on another
-        mesh. That takes a copy of each replica's residuals on rank 0. Lightning calls this method itself.
+        mesh. This stores a copy of each replica's residuals on rank 0. Lightning calls this method itself.
         """
         with _allow_version_counters():
             self._refresh(collective=True)
@@ -396,9 +400,9 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def merged_state_dict(self) -> dict[str, Any]:
         """Return a ``state_dict()`` in which the replicas' residuals are averaged. All ranks must call it.
 
-        Orth-Dion depends only on the mean residual, so one replica can save this, and any number of them can resume
-        from it with the same losses up to rounding, including that of a ``factor_codec``. The state of ``compression``,
-        and a rule's state that cannot be averaged, are gathered from all replicas.
+        Orth-Dion depends only on the mean residual, so one replica can save the result, and any number of replicas can
+        resume from it. The losses are the same up to rounding, which includes the rounding of a ``factor_codec``. The
+        state of ``compression``, and a rule's state that cannot be averaged, are gathered from all replicas.
         """
         groups = self._process_groups.by_axis
         with _allow_version_counters():
@@ -479,8 +483,8 @@ class OrthDion(RuleOptimizerBase):
     """Orth-Dion (arXiv 2605.16341) for one process, DDP or FSDP2, with AdamW for embeddings, head and vectors.
 
     It runs the same code as the scenario optimizer ``orth_dion``. Create it after ``fully_shard``, and before or after
-    DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all replicas must
-    take or skip a step together, as they do under ``GradScaler`` or by :meth:`compute_grad_norm`.
+    DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that gradient and not on the
+    mean. All replicas must take or skip a step together: use ``GradScaler``, or decide by :meth:`compute_grad_norm`.
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
@@ -494,29 +498,29 @@ class OrthDion(RuleOptimizerBase):
         [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
 
     Args:
-        params: A module, or parameters, named parameters or groups. A module's roles are estimated from its layers, and
-            compared with a scenario's in its first forward pass. A group may set ``role``, ``lr``, ``weight_decay`` and
-            the other settings of its rule. Without a module or role, every parameter with two or more dimensions is a
-            matrix.
+        params: A module, or parameters, named parameters or groups. The roles of a module's parameters are estimated
+            from its layers, and checked in its first forward pass against those that a scenario would infer. A group
+            may set ``role``, ``lr``, ``weight_decay`` and the other settings of its rule. Without a module or role,
+            every parameter with two or more dimensions is a matrix.
         replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' factors and averaging the
-            other gradients. It disables the all-reduce of DDP or HSDP over them. Pass the model, which stands for the
-            ranks of its DDP wrapper, the replicate dimension of its HSDP mesh, or all ranks if it has no wrapper yet.
-            Or pass a process group or one-dimensional mesh. The replicas must start with equal parameters. If None, the
-            gradients must already be averaged, as by DDP or FSDP2.
+            other gradients. This disables the all-reduce of DDP or HSDP over those replicas. Pass a process group, a
+            one-dimensional mesh or the model. The model stands for the ranks of its DDP wrapper, the replicate
+            dimension of its HSDP mesh, or all ranks if it has no wrapper yet. The replicas must start with equal
+            parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
         roles: Maps name patterns to ``matrix``, ``stacked``, ``embedding``, ``head`` or ``vector``, like the setting
             ``workload.roles``. It overrides the groups and the inferred roles.
-        seed: With a matrix's name, determines its initial basis. Must be equal on all ranks.
+        seed: Determines each matrix's initial basis, together with the matrix's name. Must be equal on all ranks.
         factor_dtype: The dtype in which factors are sent and summed. None uses that of the parameters.
-        find_unused_parameters: Whether ``replicas`` that are not a DDP module may leave gradients None. This costs an
-            all-reduce of four bytes per parameter tensor.
+        find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.
+            This costs an all-reduce of four bytes per parameter tensor.
         wire: The codecs for ``grads``, ``factors`` and ``statistics``, as in a scenario. They apply to what the
             optimizer sends, and not to FSDP's own collectives.
-        compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
-            in ``step()``, after any clipping. Its state is in ``state``.
-        buckets: Runs the schedule of ``overlap.policy: dataflow`` with so many buckets: messages that do not depend on
-            each other are sent together, and with more than one bucket, during the backward pass. That takes a second
-            residual, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
-        one_hop: What a scenario sets as ``mesh.one_hop``: two replicas average by exchanging their payloads.
+        compression: A gradient compressor or ``{"groups": {...}}``, like a scenario's ``compression.replicas``. It runs
+            in ``step()``, after any clipping, and keeps its state in the optimizer's ``state``.
+        buckets: Number of buckets, as in ``overlap.policy: dataflow``. Independent messages are sent together and, with
+            more than one bucket, during the backward pass. That overlap needs a second copy of the residual, and
+            process groups for each bucket. If None, ``step()`` sends the gradients and then the factors.
+        one_hop: Whether two replicas average by exchanging their whole payloads, like a scenario's ``mesh.one_hop``.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
 
@@ -526,7 +530,7 @@ class OrthDion(RuleOptimizerBase):
     Warns:
         UserWarning: Once each, if no role was given and no hidden matrix was found, if the forward pass contradicts the
             estimated roles, if ``replicas`` have equal gradients, if rounding undoes the updates of 16-bit weights, or
-            if a setting such as ``amsgrad`` has no effect. Now and then, if the weights of ``replicas`` differ.
+            if a setting such as ``amsgrad`` has no effect. Periodically, if the weights of ``replicas`` differ.
     """
 
     def __init__(
@@ -561,7 +565,7 @@ class OrthDion(RuleOptimizerBase):
 
 @contextmanager
 def _allow_version_counters() -> Iterator[None]:
-    """Disable gradients, but leave inference mode, in which trainers may save and tensors count no changes."""
+    """Disable gradients and exit inference mode, in which trainers may save but tensors have no version counter."""
     with torch.inference_mode(False), torch.no_grad():
         yield
 
@@ -570,7 +574,7 @@ def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf
     """Divide the gradients by this replica's ``GradScaler`` scale, and return whether they are finite on all replicas.
 
     Args:
-        scale: None if the script has already unscaled them.
+        scale: The loss scale, or None if the script has already unscaled the gradients.
     """
     if scale is not None:
         inverse = scale.double().reciprocal().float()

@@ -1,7 +1,9 @@
-"""Programs that run beside the backward pass, and issue their collectives in an order that is equal on all ranks.
+"""Programs that run concurrently with the backward pass, and issue collectives in the same order on all ranks.
 
-A run starts once the previous one has issued its last exchange, for which it does not wait. NCCL also needs one order
-with the collectives of DDP and FSDP2. Its waits hold up only a stream, so on a GPU the caller waits for the issuing.
+A run starts once the previous run has issued its last exchange, without waiting for that exchange to complete. NCCL
+also requires a consistent order relative to the collectives of DDP and FSDP2, so on a GPU the calling thread blocks
+until the run has issued its collectives. That is cheap, because waiting for an NCCL collective blocks only a CUDA
+stream.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from simdist.optim.collectives import ProgramRun
 from simdist.program.purity_checks import skip_purity_checks
 
 _EXIT_SECONDS = 10
-#: The latest run of any optimizer, if there is one.
+#: At most one future, which completes when the latest run of any optimizer has issued its collectives.
 _LATEST: list[Future[None]] = []
 
 
 class OrderedRun:
-    """A program on its own stream of ``device``, if that has streams."""
+    """A program that starts in a background thread. On a GPU, it runs on the CUDA stream with index ``lane``."""
 
     def __init__(self, run: ProgramRun[Any], device: torch.device, lane: int) -> None:
         self.run = run
@@ -33,24 +35,24 @@ class OrderedRun:
         self._issued: Future[None] = Future()
 
     def start(self, exchanges: int | None) -> None:
-        """Begin to run the program until it has issued so many exchanges between replicas, or to its end."""
+        """Start a thread that runs the program until it has issued ``exchanges`` exchanges, or to its end if None."""
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
         previous = [*_LATEST]
         _LATEST[:] = [self._issued]
         _wait_at_exit()
-        # Unlike those of an executor, a daemon thread that waits for a lost rank does not keep the process alive.
+        # Unlike an executor's threads, a daemon thread that waits for a lost rank does not keep the process alive.
         Thread(target=self._issue, args=(previous, exchanges), name="simdist bucket", daemon=True).start()
         if self._device.type != "cpu":
             wait_for_issuing()
 
     def _issue(self, previous: list[Future[None]], exchanges: int | None) -> None:
         wait(previous)
-        skip_purity_checks()  # the first step, which never starts early, has passed them
+        skip_purity_checks()  # the first step, which never starts early, has already passed the checks
         try:
             with torch.no_grad(), self._use_stream():
                 self.run.advance(exchanges)
-        except BaseException as error:  # finish raises it
+        except BaseException as error:  # re-raised by finish()
             self._issued.set_exception(error)
         else:
             self._issued.set_result(None)
@@ -79,5 +81,5 @@ def _get_stream(device: torch.device, lane: int) -> torch.cuda.Stream:
 
 @cache
 def _wait_at_exit() -> None:
-    """Let a script end after ``backward()``. A thread that returns from torch while Python shuts down would abort."""
+    """Wait for the latest run at exit: a thread that returns from torch during shutdown would abort the process."""
     atexit.register(lambda: wait(_LATEST, _EXIT_SECONDS))

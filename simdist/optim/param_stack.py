@@ -59,16 +59,19 @@ class ParamStack:
         state: The rule's state for the whole stack.
         bucket: The index of the bucket in which the stack is updated during the backward pass.
         is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
-        took_usual_branches: Whether every condition of the last step had its usual outcome, so that the next guesses.
+        took_usual_branches: Whether every data-dependent branch of the last step had its usual outcome. If so, the next
+            step assumes those outcomes instead of waiting for the GPU.
     """
 
-    #: Class attributes, because earlier pickles lack them.
+    #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     bucket = 0
     is_exported = False
     took_usual_branches = True
 
     def __init__(self, assignment: Assignment, params: Mapping[str, Tensor], group: int, worker: Worker) -> None:
-        self.assignment, self.group, self.worker = assignment, group, worker
+        self.assignment = assignment
+        self.group = group
+        self.worker = worker
         self.params = {name: params[name] for name in assignment.parameters}
         self.formats = self.read_formats()
         self.shard_axis = worker.mesh.shards.name if worker.mesh.shards.size > 1 else None
@@ -86,7 +89,7 @@ class ParamStack:
 
     @property
     def rule_worker(self) -> Worker:
-        """This rank as the rule sees it."""
+        """The worker handle that is passed to the rule. It spans only this replica if the stack :attr:`is_local`."""
         return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
@@ -114,7 +117,7 @@ class ParamStack:
             self.is_exported = False
 
     def write_shard(self, name: str, shard: Tensor) -> None:
-        """Overwrite a parameter with its padded shard, unless that is a view of it."""
+        """Copy the padded ``shard`` into the parameter ``name``, unless the two already share memory."""
         local = to_local(self.params[name])
         # A tensor subclass may have no memory of its own, and then has the address zero.
         if not local.data_ptr() or shard.data_ptr() != local.data_ptr():
@@ -122,7 +125,7 @@ class ParamStack:
 
 
 class UpdateSettings(NamedTuple):
-    """What a parameter group sets for one step of a stack. ``negates`` flips the gradients, as ``maximize`` does."""
+    """A parameter group's settings for one step of a stack. ``negates`` flips the gradients, for ``maximize``."""
 
     rule: Rule
     lr: float

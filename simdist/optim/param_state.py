@@ -1,8 +1,8 @@
 """Conversion between a stack's state and the per-parameter state of ``torch.optim``.
 
-``torch.distributed.checkpoint`` assumes that plain tensors under the same key are equal on all ranks. A field with the
-parameter's rows is therefore a DTensor, and any other field that differs between ranks has the rank in its key, as in
-``buffer@replica1``.
+``torch.distributed.checkpoint`` assumes that plain tensors under the same key are equal on all ranks. A state field
+that is sharded like its parameter is therefore saved as a DTensor, and any other field that differs between ranks has
+the rank in its key, as in ``buffer@replica1``.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ class _Field(NamedTuple):
     """How a field of a stack's state is stored.
 
     Attributes:
-        kind: ``rows`` and ``shared`` fields have an entry per parameter, which is sharded or not. A ``scalar`` is
-            repeated for every parameter, and an ``opaque`` field is stored whole with the first.
+        kind: A ``rows`` field has one tensor per parameter, sharded like the parameter, and a ``shared`` field has one
+            that is equal on all shards. A ``scalar`` is repeated for every parameter. An ``opaque`` field cannot be
+            split, and is stored with the stack's first parameter.
         averages: Whether the replicas' values differ, but may all be replaced by their mean.
     """
 
@@ -49,8 +50,10 @@ class _Field(NamedTuple):
 
 def describe_fields(stack: ParamStack) -> list[_Field]:
     """Return how each field of the stack's state is stored."""
-    a, mesh = stack.assignment, stack.worker.mesh
-    layouts, rows = a.rule.describe_state(), a.rule.orient(a.stack).rows
+    a = stack.assignment
+    mesh = stack.worker.mesh
+    layouts = a.rule.describe_state()
+    rows = a.rule.orient(a.stack).rows
     replica = f"@replica{mesh.replicas.index}" if mesh.replicas.size > 1 else ""
     shard = f"@shard{mesh.shards.index}" if mesh.shards.size > 1 else ""
     fields = []
@@ -71,13 +74,13 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
-    """Return the fields of which each replica has its own on a mesh where the rule synchronizes the replicas."""
+    """Return the fields that hold a residual per replica whenever the rule synchronizes the replicas itself."""
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
 
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Return each parameter's state, as views of the stack's, which include padding rows.
+    """Return each parameter's state as views of the stack's state. The views include padding rows.
 
     Args:
         means: The result of :func:`average_state`, to be stored instead of this replica's own values.
@@ -86,7 +89,8 @@ def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) ->
     for name, key, kind, _ in describe_fields(stack):
         x = getattr(stack.state, name)
         if means and name in means:
-            x, key = means[name], name
+            x = means[name]
+            key = name
         if kind == "opaque":
             next(iter(states.values()))[key] = to_plain(x)
             continue
@@ -151,7 +155,7 @@ def to_own_rows(x: Tensor, param: Tensor) -> Tensor:
 
 
 def _locate_shard(x: Tensor) -> tuple[int, int]:
-    """Return the index of the local shard and the number of shards. A loaded DTensor keeps those of its saver."""
+    """Return the index of the local shard and the number of shards. A loaded DTensor reports the saving rank's."""
     if isinstance(x, DTensor) and (dims := find_split_dims(x)) and (position := x.device_mesh.get_coordinate()):
         return position[dims[0]], x.device_mesh.size(dims[0])
     return 0, 1
@@ -205,8 +209,9 @@ def _import_whole(like: Any, value: Any, label: str) -> Any:
 
 
 def _stack_entries(stack: ParamStack, field: _Field, entries: list[Any], like: Tensor) -> Tensor:
-    a, parts = stack.assignment, []
-    # The last dimension of a factor is the rank, which other rules may change during training.
+    a = stack.assignment
+    parts = []
+    # The last dimension of a factor is its rank. It is checked only if it cannot change during training.
     is_fixed = isinstance(a.rule, LowRankOptimizer) and not a.rule.adapts_costs
     end = None if is_fixed or field.name in a.rule.describe_moments() else -1
     for (name, param), entry in zip(stack.params.items(), entries, strict=True):

@@ -31,12 +31,12 @@ class ProcessGroups:
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
         replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
-        is_local: Whether the replicas keep their own gradients, and are synchronized by something else.
+        is_local: Whether the replicas keep their own gradients, and only an outer optimizer synchronizes them.
         by_axis: The process group of each axis, by name.
         hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
 
-    #: Class attributes, because earlier pickles lack them.
+    #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     _options = DEFAULT_OPTIONS
     hybrid_params: frozenset[Tensor] = frozenset()
     _required_key: str | None = None
@@ -85,7 +85,7 @@ class ProcessGroups:
             )
 
     def check_late_start(self) -> None:
-        """Warn once if the script has started several ranks only after it created the optimizer."""
+        """Warn once if the script initialized a multi-rank process group after it created the optimizer."""
         if self._waiting_key is not None and dist.is_initialized() and dist.get_world_size() > 1:
             warnings.warn(
                 f"{self._waiting_key}: has no effect, because the optimizer was created before the process group. "
@@ -110,7 +110,7 @@ class ProcessGroups:
 
     @property
     def averaged(self) -> Axis:
-        """The axis over which a step averages."""
+        """The axis over which a step averages: ``replicas``, or an axis of size one if ``is_local``."""
         return Axis.from_rank("replicas", 1, 0) if self.is_local else self.replicas
 
     @property
@@ -160,7 +160,8 @@ class ProcessGroups:
         shards = Axis.from_rank("shards", 1, 0) if shard_axis is None else self._make_axis(shard_axis)
         assert replicas.index is not None
         assert shards.index is not None
-        index, count = replicas.index * shards.size + shards.index, replicas.size * shards.size
+        index = replicas.index * shards.size + shards.index
+        count = replicas.size * shards.size
         name = shards.name if replicas.size == 1 else replicas.name if shards.size == 1 else "workers"
         if name == "workers" and (index, count) == (dist.get_rank(), dist.get_world_size()):
             assert dist.group.WORLD is not None
@@ -190,7 +191,7 @@ class ProcessGroups:
 
 
 def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
-    """Return the ranks that hold copies of a model that has no DDP wrapper, or none yet."""
+    """Return the process group of the ranks that hold copies of a model without a DDP wrapper."""
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)
     return dist.group.WORLD

@@ -1,8 +1,9 @@
 """The entries of a checkpoint that differ between ranks, whose keys name the rank, as in ``buffer@replica1``.
 
 ``torch.distributed.checkpoint`` loads only into keys and shapes that a checkpoint has. A new key, or a tensor with a
-dimension for the replicas, would therefore lock out earlier checkpoints. The mesh on which a state was saved is instead
-recorded in an entry that every loader restores: after the last group's role, as in ``head@replicas2@shards4@rank0``.
+dimension for the replicas, would therefore make earlier checkpoints unloadable. The mesh on which a state was saved is
+instead appended to a value that every loader restores, the last parameter group's role, as in
+``head@replicas2@shards4@rank0``.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _ORIGIN = re.compile(r"@replicas(\d+)@shards(\d+)(?:@rank(\d+))?$")
 
 
 class Origin(NamedTuple):
-    """The mesh on which a state was saved, and the rank that saved it, or None if it holds the entries of all."""
+    """The mesh and the rank that saved a state dict. ``rank`` is None if the dict holds the state of all ranks."""
 
     replicas: int
     shards: int
@@ -63,7 +64,7 @@ def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
-    """Return ``entries`` with those of the group's other ranks added, on its first rank or on all. This communicates.
+    """Gather the rank-specific keys of ``entries`` over ``group``, on all ranks if ``to_all``, else on the first.
 
     Args:
         over_shards: Whether the group's ranks hold different rows. Only keys that name a shard are then gathered.
@@ -72,9 +73,8 @@ def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: b
     own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
     if not any(own):
         return entries
-    sent = tree_map_only(
-        Tensor, lambda x: to_local(x).to("cpu", copy=True), own
-    )  # a view would be sent with its whole stack
+    # Copy the tensors, because pickling a view would send its whole stack.
+    sent = tree_map_only(Tensor, lambda x: to_local(x).to("cpu", copy=True), own)
     received: list[Any] = [[] for _ in range(group.size())]
     if to_all:
         dist.all_gather_object(received, sent, group)

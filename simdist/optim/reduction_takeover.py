@@ -1,7 +1,8 @@
-"""Suspension of the all-reduce by which DDP and FSDP2 average gradients over replicas, while an optimizer does that.
+"""Suspension of DDP's and FSDP2's gradient all-reduce over replicas, for optimizers that synchronize the replicas.
 
-The all-reduce resumes when another optimizer steps on the same parameters. Only steps and forward passes change who
-averages, because all ranks take those in the same order, whereas each collects its garbage at another time.
+The all-reduce resumes when another optimizer steps on the same parameters. It is suspended or resumed only in steps and
+forward passes, which all ranks run in the same order, and never by garbage collection, whose timing differs between
+ranks.
 """
 
 import warnings
@@ -50,13 +51,13 @@ _AVERAGING_OPTIMIZERS: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
 def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
-    """Declare that ``optimizer`` takes each replica's own gradients. All others get the mean."""
+    """Declare that ``optimizer`` takes each replica's own gradients. Other optimizers get averaged gradients."""
     _AVERAGING_OPTIMIZERS.add(optimizer)
     _watch_optimizer_steps()
 
 
 def suspend_reduction(wrapper: Wrapper) -> bool:
-    """Make a wrapper leave each replica its own gradients, and return whether it has averaged them so far.
+    """Stop a wrapper from averaging gradients over replicas, and return whether it was averaging until now.
 
     Raises:
         RuntimeError: If the script has given DDP a communication hook of its own.
@@ -85,8 +86,8 @@ def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
     reduction.is_suspended = is_suspended
     if (hybrid := reduction.hybrid) is None:
         return
-    # FSDP2 has no public way: set_requires_all_reduce(False) also withholds the gradients, and a hook from
-    # set_all_reduce_hook runs after the all-reduce.
+    # FSDP2 has no public API to skip only the all-reduce: set_requires_all_reduce(False) also withholds the gradients,
+    # and a hook from set_all_reduce_hook runs after the all-reduce.
     mesh_info: FSDPMeshInfo = hybrid
     if is_suspended:
         mesh_info = FSDPMeshInfo.__new__(FSDPMeshInfo)
@@ -94,7 +95,8 @@ def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
     if wrapper.post_forward_mesh_info == wrapper.mesh_info:
         wrapper.post_forward_mesh_info = mesh_info
     wrapper.mesh_info = mesh_info
-    # The optimizer averages over the replicas what FSDP would have summed before dividing by this factor.
+    # FSDP would sum over the replicas and divide by this factor. The optimizer takes their mean instead, which already
+    # divides by their number.
     if (factor := getattr(wrapper, "gradient_divide_factor", None)) is not None:
         size = hybrid.replicate_mesh_size
         wrapper.gradient_divide_factor = factor / size if is_suspended else factor * size
@@ -116,7 +118,7 @@ def _watch_optimizer_steps() -> None:
 
 
 def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Give an optimizer that expects mean gradients those of this step, and let the wrappers average from now on."""
+    """Before any other optimizer steps, average its current gradients and resume the wrappers' all-reduce."""
     # A wrapper such as Lookahead shares the groups of the optimizer inside it.
     own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}
     if any(id(group) in own_groups for group in optimizer.param_groups):
@@ -162,7 +164,7 @@ def find_fsdp_replicas(module: nn.Module) -> dict[Wrapper, dist.ProcessGroup]:
 
 
 def require_parameters(members: Iterable[tuple[str, Tensor]], params: Collection[Tensor], wrapper: str) -> None:
-    """Raise InputError if a wrapper has trainable ``members`` beside ``params``, whose replicas would diverge."""
+    """Raise InputError if a wrapper's trainable ``members`` are not all in ``params``, since those would diverge."""
     for name, param in members:
         if param.requires_grad and param not in params:
             raise InputError(

@@ -1,4 +1,4 @@
-"""Checks that the replicas have equal weights, and gradients that nothing else has averaged.
+"""Checks that the replicas have equal weights, and that their gradients have not already been averaged.
 
 Checksums pass through the process group's key-value store, so they add no collective to a step.
 """
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from simdist.optim.param_stack import to_local
 
-#: A sample of a larger tensor has about so many elements.
+#: Approximate number of elements that are sampled from a large tensor.
 _SAMPLES = 4096
 _MAX_INTERVAL = 1024
 
@@ -32,7 +32,7 @@ def take_sample(x: Tensor) -> Tensor:
 
 
 def compute_checksum(tensors: Collection[Tensor]) -> int:
-    """Return a number that is equal for equal shards on any device, and zero if the sampled elements are."""
+    """Return a device-independent checksum of samples of the local shards. It is zero if all samples are zero."""
     sums = [take_sample(x).view(torch.int16).sum() for x in tensors]
     return int(torch.stack([one.to(sums[0].device) for one in sums]).sum())
 
@@ -70,12 +70,13 @@ def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) 
 def _publish(topic: str, checksum: int, replicas: dist.ProcessGroup) -> Callable[[], bool | None]:
     """Store this rank's checksum, and return a function that tells whether the next replica's is equal.
 
-    That is None if the next replica has not yet stored one, which a collective in between rules out.
+    The function returns None if the next replica has not yet stored its checksum. A collective between the two calls
+    rules that out.
     """
     store = dist.distributed_c10d._get_process_group_store(replicas)
     own = replicas.rank()
     other = (own + 1) % replicas.size()
-    # Unlike set, add waits for the store's answer.
+    # Unlike store.set, store.add waits for the store's reply.
     prefix = f"simdist/{topic}/{store.add(f'simdist/{topic}/count/{own}', 1)}"
     store.add(f"{prefix}/{own}/{checksum}", 1)
     store.add(f"{prefix}/{own}", 1)

@@ -23,12 +23,12 @@ class _PendingCheck(NamedTuple):
     handle: RemovableHandle
 
 
-#: The hook is a plain function with its data here, so that a module can still be copied or pickled.
+#: The hook's data is kept here and not in a closure, so that the module can still be copied or pickled.
 _PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
 
 
 def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
-    """Warn in the module's next forward pass with gradients if it contradicts ``estimates``, the roles by name."""
+    """Warn if the module's next forward pass with gradients contradicts ``estimates``, the roles by name."""
     cancel_role_check(module)
     inner = unwrap_module(module)
     if estimates and not isinstance(inner, torch.jit.ScriptModule):
@@ -55,7 +55,8 @@ def _check(module: nn.Module, _: Any, output: Any) -> None:
     leaves = {name: gathered.get(param, param) for name, param in params.items()}
     outputs = [x for x in tree_leaves(output) if isinstance(x, Tensor)]
     used = find_used_parameters(outputs, leaves)
-    # If some weights are frozen or applied outside of the module, others only seem to come first or last.
+    # If some weights are frozen or applied outside of the module, another layer may be mistaken for the embedding or
+    # the head.
     is_complete = all(name in used for name, x in leaves.items() if x.ndim > 1)
     different = {
         name: role.setting

@@ -17,7 +17,7 @@ from simdist.workloads.module_adapter import param_roles
 ROLES = ("matrix", "stacked", "embedding", "head", "vector")
 HIDDEN_ROLES = ("matrix", "stacked")
 
-#: What ``torch.compile`` and activation checkpointing insert into names.
+#: The prefixes that ``torch.compile`` and activation checkpointing insert into parameter names.
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 
 
@@ -28,7 +28,7 @@ def unwrap_module(module: nn.Module) -> nn.Module:
 
 
 def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
-    """Return the parameters under the names that they have without wrappers. The names key the random streams."""
+    """Return the parameters under their names without wrapper prefixes, because the names seed random streams."""
     return [(_WRAPPERS.sub("", name), param) for name, param in unwrap_module(module).named_parameters()]
 
 
@@ -41,7 +41,7 @@ def choose_name(name: str | None, taken: Collection[str]) -> str:
 
 
 def rename_parameters(groups: Sequence[dict[str, Any]], old: Mapping[Tensor, str]) -> dict[Tensor, str]:
-    """Return the names of the parameters in edited groups. One that replaces another inherits its name.
+    """Return the names of the parameters in edited groups. A replacement inherits the old parameter's name.
 
     Raises:
         InputError: If a parameter is not a tensor, or appears twice.

@@ -45,12 +45,12 @@ def build_optimizer(
     find_unused_parameters: bool = False,
     trust: bool = False,
 ) -> tuple[torch.optim.Optimizer, LambdaLR]:
-    """Return the optimizer and the scheduler that train ``model`` as a scenario trains its own, under DDP or FSDP2.
+    """Return an optimizer and a scheduler that apply a scenario's training method to ``model``, under DDP or FSDP2.
 
-    They carry its optimizer, learning rate schedule, weight decay, clipping, codecs, compression and overlap. With a
-    schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step at the end of each
-    round. Step the scheduler after each ``step()``, and do not clip again. The optimizer has the methods of
-    :class:`OrthDion`.
+    They reproduce the scenario's optimizer, learning rate schedule, weight decay, clipping, codecs, compression and
+    overlap. With a schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step at
+    the end of each round. Step the scheduler after each ``step()``, and do not clip again. The optimizer has the
+    methods of :class:`OrthDion`.
 
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
@@ -121,7 +121,7 @@ def _describe_job(scenario: Scenario) -> Job:
 
 def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: dict[str, Any]) -> RuleOptimizerBase:
     schedule = scenario.schedule
-    # A tensor in the run's own dtype is sent in the model's.
+    # Drop codecs that only name the scenario's dtype, so that those tensors are sent in the model's dtype.
     codecs = {kind: codec for kind, codec in scenario.codecs.items() if codec != native(scenario.dtype)}
     wire: dict[str, str] = {kind: codecs[kind] for kind in ("factors", "statistics") if kind in codecs}
     gradient_codec = codecs.get("outer") if "outer" in scenario.codecs else codecs.get("grads")
@@ -159,5 +159,5 @@ def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
 
 
 def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -> float:
-    """Return the factor on the learning rate after ``step`` steps. A longer job keeps the final one."""
+    """Return the learning rate factor after ``step`` steps. It keeps its final value beyond ``steps``."""
     return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)

@@ -36,14 +36,14 @@ class _Layout(NamedTuple):
 
 
 class StackCache:
-    """The stacks of an optimizer's parameters. A method that raises leaves them and the state unchanged.
+    """The stacks of an optimizer's parameters. If a method raises, the stacks and the state are unchanged.
 
     Attributes:
         views: The stacks with their entries in ``state``, in the same order on all ranks.
         buckets: The number of buckets among which the stacks are divided, if any.
     """
 
-    #: Class attributes, because earlier pickles lack them.
+    #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     buckets: int | None = None
     _encoding: Encoding | None = None
 
@@ -58,7 +58,9 @@ class StackCache:
         self.buckets = buckets
         self._encoding = encoding
         self.views: list[StateViews] = []
-        self._names, self._process_groups, self._seed = names, process_groups, seed
+        self._names = names
+        self._process_groups = process_groups
+        self._seed = seed
         self._layout = _Layout([], [], {})
         self._has_started = False
 
@@ -77,7 +79,7 @@ class StackCache:
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Return whether the stacks suit the groups, whatever their state. Then :meth:`get_rule` is up to date."""
+        """Return whether the stacks still match ``groups``, ignoring state edits. If so, update :meth:`get_rule`."""
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
         if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):
@@ -94,13 +96,15 @@ class StackCache:
         layout = self._read_layout(rule, groups, state)
         kept = [views for views in self.views if self._suits(views.stack, layout) and not views.is_edited(state)]
         if collective and not self._has_started:
-            # Rules other than the low-rank ones may copy the weights to their state, and scripts load weights late.
+            # Rules other than the low-rank ones may copy the weights into their initial state, and a script may load
+            # weights after creating the optimizer. So reinitialize such stacks before the first step.
             kept = [v for v in kept if isinstance(v.stack.assignment.rule, LowRankOptimizer) or not v.is_initial(state)]
             self._has_started = True
         if len(kept) == len(self.views) and len(layout.groups) == len(self._layout.groups):
             self._layout = layout
             return
-        saved, previous = dict(state), {}
+        saved = dict(state)
+        previous = {}
         for views in self.views:
             if views in kept:
                 continue
@@ -173,7 +177,8 @@ class StackCache:
         for param, index in layout.groups.items():
             if param in stacked:
                 continue
-            name, role = self._names[param], layout.roles[index]
+            name = self._names[param]
+            role = layout.roles[index]
             if role not in HIDDEN_ROLES:
                 choose_role(name, param, {}, role)
             elif param.ndim < 2 and not accepts_flat_params(layout.rules[index]):

@@ -25,13 +25,14 @@ class StackUpdate:
     """One step of a stack, for the parameters in ``used``.
 
     Args:
-        is_early: Whether the step may be abandoned, so that nothing must change before :meth:`commit`. Otherwise
-            :meth:`compute` commits, which frees its temporaries while other stacks are still at work.
+        is_early: Whether the step starts during backward and may be abandoned, so that nothing may change before
+            :meth:`commit`. If False, :meth:`compute` commits at once, to free its temporaries while other stacks run.
 
     Attributes:
-        is_in_place: Whether the step reads the weights only when it is committed.
-        surprises: For each branch on a GPU, whether its condition had the unusual outcome. The rule takes the usual
-            branch without waiting for the device, so a step with any entries is committed only by :meth:`settle`.
+        is_in_place: Whether the step updates the weights in place, and so reads them only when it is committed.
+        surprises: For each data-dependent branch on a GPU, a boolean tensor that is true if the condition had its
+            unusual outcome. The rule takes the usual branch without waiting for the device, so if this list is not
+            empty, only :meth:`settle` commits the step.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -78,11 +79,12 @@ class StackUpdate:
 
     def _guess_branch(self, condition: Tensor, usual: bool) -> bool:
         self.surprises.append(condition != usual)
-        # Causes such as 16-bit statistics persist, and guessing would then double the work of every step.
+        # The cause of a wrong guess, such as 16-bit statistics, tends to persist and would double the work of every
+        # step. So read the condition after a wrong guess.
         return usual if self.stack.took_usual_branches else bool(condition)
 
     async def settle(self, is_surprised: bool) -> None:
-        """Commit the step, given whether any of ``surprises`` is true."""
+        """Correct any wrongly guessed branch and commit. ``is_surprised`` is whether any of ``surprises`` is true."""
         assert self._pending is not None
         if is_surprised and self.stack.took_usual_branches:
             self._pending = await self._pending.correct()
@@ -91,7 +93,7 @@ class StackUpdate:
         self.commit()
 
     def commit(self) -> None:
-        """Overwrite the parameters and the state with the results of :meth:`compute`, unless that has done so."""
+        """Write the results of :meth:`compute` to the parameters and the state, unless they are already written."""
         if self.surprises:
             return
         stack = self.stack

@@ -22,8 +22,9 @@ _RESET_HINT = "Call optimizer.state.clear() to restart from the initial state"
 def partition_by_state(
     stack: ParamStack, saved: State, previous: Mapping[Tensor, StateViews]
 ) -> list[dict[str, Tensor]]:
-    """Divide the parameters of ``stack`` into those that can share one, with equal step counts and adaptive ranks."""
-    fields, parts = describe_fields(stack), defaultdict[Hashable, dict[str, Tensor]](dict)
+    """Partition the parameters of ``stack`` by saved step count and adaptive rank, which a stack must share."""
+    fields = describe_fields(stack)
+    parts = defaultdict[Hashable, dict[str, Tensor]](dict)
     is_opaque = any(field.kind == "opaque" for field in fields)
     for name, param in stack.params.items():
         key: list[Hashable] = []
@@ -46,7 +47,7 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
     Args:
         old: The stack from which the entries come, whose settings may differ. None if they must fit as they are.
-        groups: The process groups, or None if the other ranks may not be taking part.
+        groups: The process groups, or None if not all ranks make this call, so that it must not communicate.
 
     Raises:
         InputError: If the entries do not fit and cannot be converted.
@@ -65,7 +66,7 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
 
 def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, keys: set[str]) -> None:
-    """Raise InputError unless fields that are stored whole with the first parameter belong to just this stack."""
+    """Raise InputError unless the opaque fields ``keys``, which cannot be split, were saved for exactly this stack."""
     params = list(stack.params.values())
     is_intact = old is None or (
         list(old.stack.formats.items()) == list(stack.formats.items()) and all(param in saved for param in params)
@@ -81,7 +82,9 @@ def _convert_entry(
     entry: dict[str, Any], initial: dict[str, Any], old: StateViews, new: StateViews, groups: ProcessGroups | None
 ) -> dict[str, Any]:
     """Adapt one parameter's entry to new settings of its rule."""
-    before, after, entry = old.stack.assignment, new.stack.assignment, dict(entry)
+    before = old.stack.assignment
+    after = new.stack.assignment
+    entry = dict(entry)
     if old.stack.syncs_replicas and not new.stack.syncs_replicas:
         if groups is None:
             raise InputError(

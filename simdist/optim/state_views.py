@@ -18,9 +18,10 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 
 
 class StateViews:
-    """The per-parameter entries of a newly initialized stack. In-place edits of views reach the stack directly.
+    """A stack's state as per-parameter views in ``optimizer.state``, whose in-place edits reach the stack directly.
 
     Args:
+        stack: A newly initialized stack.
         extras: The initial state of each parameter's codecs and compressor, which its entry also holds.
 
     Attributes:
@@ -54,7 +55,8 @@ class StateViews:
 
     def publish(self, state: State, *, stepped: bool = False) -> None:
         """Write the entries to ``state``, and keep any other keys that the script has stored there."""
-        entries, self._scalars = split_state(self.stack), []
+        entries = split_state(self.stack)
+        self._scalars = []
         for field in describe_fields(self.stack):
             self._is_nested |= field.kind == "opaque"
             if field.kind == "scalar" and isinstance(x := getattr(self.stack.state, field.name), Tensor):
@@ -92,7 +94,7 @@ class StateViews:
 
 
 def _copy_compactly(x: Tensor) -> Tensor:
-    """Return a copy that takes no memory if it is all zeros, as most initial states are."""
+    """Return a copy of ``x``, stored as one expanded element if it is all zeros, as most initial states are."""
     return x.new_zeros(()).expand(x.shape) if x.is_meta or not x.any() else x.clone()
 
 

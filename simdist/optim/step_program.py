@@ -21,7 +21,7 @@ Gradients = Mapping[Tensor, Tensor]
 
 
 class StepProgram(NamedTuple):
-    """The step of some stacks. Its methods take the padded gradient shards, and modify neither them nor ``grad``.
+    """The optimizer step of a set of stacks. Its methods take the padded gradient shard of each parameter.
 
     Attributes:
         updates: The update of each of ``targets``, which running the step computes.
@@ -46,7 +46,7 @@ class StepProgram(NamedTuple):
         run_program(self._encode(program), groups, self.factor_dtype)
 
     def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
-        """Return the gradient shards as their rules expect them, averaged or not."""
+        """Return the gradient shards, averaged over replicas unless their rule synchronizes the replicas itself."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
@@ -96,7 +96,7 @@ class StepProgram(NamedTuple):
 
 
 def read_surprises(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
-    """Return whether a condition had its unusual outcome, for each update with any. This waits for the device once."""
+    """Return, for each update with data-dependent branches, whether any was unusual. This syncs the device once."""
     updates = [update for program in programs for update in program.updates if update.surprises]
     if not updates:
         return {}

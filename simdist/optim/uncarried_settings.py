@@ -1,4 +1,4 @@
-"""The settings of a scenario that shape its updates or bytes, and that its optimizer in a script cannot apply."""
+"""The settings that affect a scenario's updates or bytes, but that ``build_optimizer`` cannot apply in a script."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from simdist.scenario import Scenario
 _BY_FSDP = "FSDP2 sends these itself, in the dtypes of its MixedPrecisionPolicy"
 _BY_SCRIPT = "the script must do this itself"
 _SIMULATED = "it exists only in simulation"
-#: The keys or sections that no optimizer carries over, with the reason. They count if they differ from the default.
+#: The keys or sections that no optimizer carries over, with the reason. They are reported only if they differ from the
+#: default.
 UNCARRIED = {
     "accumulate": _BY_SCRIPT,
     "precision": "use torch.autocast or FSDP2's MixedPrecisionPolicy",
@@ -51,7 +52,7 @@ def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase) ->
 
 
 def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[tuple[str, Any, str]]:
-    """Return the key, the value and the reason of each setting that this model, mesh or combination defeats."""
+    """Return (key, value, reason) for each setting that the script's model or mesh, or another setting, overrides."""
     found: list[tuple[str, Any, str]] = []
     mesh = Origin.from_stacks(optimizer._cache.stacks)
     names = optimizer._builder.names

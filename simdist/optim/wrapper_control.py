@@ -29,8 +29,8 @@ class WrapperControl:
 
     Args:
         params: The optimizer's parameters, which may change later.
-        module: The module from which they come, if known.
-        replicas: The model, if that was given to stand for the replicas.
+        module: The module that owns the parameters, if known.
+        replicas: The model, if it was passed as the optimizer's ``replicas`` argument.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class WrapperControl:
         return self._groups.ddp is not None or any(isinstance(param, DTensor) for param in self._params)
 
     def locate(self) -> None:
-        """Find the replicas and the HSDP mesh, which change if a trainer shards the model after creating this."""
+        """Find the replicas and the HSDP mesh. Both change if a trainer shards the model after optimizer creation."""
         groups = self._groups
         if self._model is not None and (model := self._model()) is not None and groups.ddp is None:
             groups.replace_replicas(find_replica_group(model))
@@ -79,7 +79,7 @@ class WrapperControl:
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
-        """Take over the wrappers in a module that is about to run, and return whether the search can pause."""
+        """Suspend the all-reduce of wrappers in a module that is about to run; return whether the search can pause."""
         if not any(param in self._params for param in module.parameters()):
             return False
         self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))
@@ -92,7 +92,7 @@ class WrapperControl:
         for ddp in [one for one in candidates if one not in self._seen]:
             self._seen.add(ddp)
             if any(x in self._params for x in ddp.parameters()) and self._groups.is_replica_group(ddp.process_group):
-                # A module that must keep its own reduction is reported by the check for averaged gradients.
+                # If the all-reduce cannot be suspended, check_gradients_differ warns about the averaged gradients.
                 with suppress(InputError, RuntimeError):
                     require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
                     has_averaged |= suspend_reduction(ddp)

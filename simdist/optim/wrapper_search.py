@@ -1,4 +1,4 @@
-"""Discovery of the wrappers that a trainer puts around a model, and never shows to the optimizer.
+"""Discovery of the DDP wrappers that a trainer puts around a model without passing them to the optimizer.
 
 A search inspects the modules that are called before the optimizer's first step. Its forward hook applies to every
 module, so it is removed as soon as the model has run, before ``torch.compile`` would trace it.

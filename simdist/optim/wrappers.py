@@ -23,7 +23,7 @@ def is_called_from(module: str) -> bool:
 
 
 def find_calling_scaler() -> GradScaler | None:
-    """Return the ``GradScaler`` on the call stack, which passes its optimizer only copies of its flags."""
+    """Return the ``GradScaler`` on the call stack, if any. It gives optimizers only copies of its overflow flags."""
     frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
     owners = (
         frame.f_locals.get("self") for frame in frames if frame.f_globals.get("__name__") == GradScaler.__module__
