@@ -30,15 +30,15 @@ nav:
   - Manual:
       - docs/install.md
       - docs/tutorial.md
+      - docs/write_a_method.md
       - docs/models.md
+      - docs/studies.md
+      - docs/compression.md
+      - docs/cluster.md
+      - docs/plan.md
+      - docs/real_size.md
       - docs/launch.md
       - docs/loss_curves.md
-      - docs/plan.md
-      - docs/studies.md
-      - docs/real_size.md
-      - docs/compression.md
-      - docs/write_a_method.md
-      - docs/cluster.md
       - docs/time.md
       - docs/limits.md
   - Reference:
@@ -63,6 +63,7 @@ nav:
           - docs/api.md
           - docs/launch_reference.md
           - docs/extension_reference.md
+          - docs/optim_reference.md
       - Inputs and outputs:
           - docs/model_details.md
           - docs/data.md
