@@ -62,6 +62,7 @@ nav:
           - docs/reference.md
           - docs/api.md
           - docs/launch_reference.md
+          - docs/cluster_reference.md
           - docs/study_reference.md
           - docs/extension_reference.md
           - docs/optim_reference.md
