@@ -69,6 +69,7 @@ nav:
       - Inputs and outputs:
           - docs/model_details.md
           - docs/data.md
+          - docs/loss_logs.md
           - docs/calibrate.md
           - docs/run_folder.md
           - docs/reports.md

@@ -8,7 +8,7 @@ from tests.launcher.test_scripts import sum_bytes
 
 pytestmark = pytest.mark.slow
 
-#: The variables that docs/launch.md gives in place of accelerate's configuration file.
+#: The variables that docs/launch_reference.md gives in place of accelerate's configuration file.
 FSDP = {"ACCELERATE_USE_FSDP": "true", "FSDP_VERSION": "2", "ACCELERATE_MIXED_PRECISION": "bf16"}
 ELEMENTS = frameworks.WIDTH**2
 
