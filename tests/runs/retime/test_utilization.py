@@ -112,7 +112,7 @@ def test_search_finds_the_minimum_bandwidth_within_one_percent(
 
 
 def test_search_matches_the_documented_example() -> None:
-    """3 s forward and backward, 1 s of optimizer, 8 Gbit with nothing hidden (docs/time.md)."""
+    """3 s forward and backward, 1 s of optimizer, 8 Gbit with nothing hidden (docs/reports.md)."""
     found = search_bandwidths(lambda bandwidth: 4 + 8e9 / bandwidth, 3.0, 4.0)
     assert found.needed[0.5] == pytest.approx(4e9, rel=SEARCH_TOLERANCE - 1)
     assert found.needed[0.75] is None
