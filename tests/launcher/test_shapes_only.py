@@ -150,7 +150,9 @@ def test_host_buffers_are_not_gpu_memory(tmp_path):
 @pytest.mark.timeout(900)
 def test_llama_3_8b_agrees_with_its_plan(tmp_path):
     script = Path(__file__).parents[2] / "scenarios" / "scripts" / "llama_fsdp2.py"
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **runpy.run_path(script)["LLAMA3_8B"]}))
+    (tmp_path / "config.json").write_text(
+        json.dumps({"model_type": "llama", **runpy.run_path(str(script))["LLAMA3_8B"]})
+    )
     layout = {"mesh.shards": 64, "workload.context": 4096, "workload.batch": 1}
     plan = simdist.plan(str(tmp_path), {**layout, "compute.software": "eager"})
     settings, planned = {"network": plan.scenario.to_dict()["network"]}, plan.to_dict()
