@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,6 @@ from simdist.planner.dry_runs import is_built_in_decoder
 from simdist.planner.expert_parallel import list_expert_parallel_notes
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
-from simdist.planner.startup import Startup, simulate_startup
 from simdist.planner.step_range import estimate_step_range
 from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.planner.tensor_parallel import list_tensor_parallel_notes
@@ -43,11 +43,53 @@ from simdist.runs.timing_builders import build_compute, build_link_traffic
 from simdist.scenario import Scenario
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.shared_results import SharedResults
-from simdist.units import SECONDS_PER_DAY, format_size, format_time
+from simdist.units import SECONDS_PER_DAY, format_days, format_size, format_time
 from simdist.workloads.workload import Task, Unit
 
 #: Ledger purposes under which gradient compressors record their computation.
 COMPRESSION_PURPOSES = ("grad_reduce", "outer_sync")
+
+
+@dataclass(frozen=True)
+class Startup:
+    """The steps before a plan's steady period, which send other messages, such as an uncompressed warm-up.
+
+    Attributes:
+        ends: the simulated seconds at which each of them ends.
+        sent_bytes: what all workers send in all of them.
+    """
+
+    ends: Sequence[float]
+    sent_bytes: int
+
+    def to_dict(self) -> dict[str, float]:
+        """Return the totals for ``plan.json``."""
+        return {"steps": len(self.ends), "seconds": self.ends[-1], "sent_bytes_total": self.sent_bytes}
+
+    def describe(self, workers: int) -> str:
+        """Return a note on what these steps cost, and which figures include them."""
+        steps = len(self.ends)
+        subject = "the first step differs from the later ones: it takes"
+        if steps > 1:
+            subject = f"the first {steps:,} steps differ from the later ones: they take"
+        seconds = self.ends[-1]
+        time = format_days(seconds / SECONDS_PER_DAY) if seconds >= 3600 else format_time(float(f"{seconds:.3g}"))
+        sent = format_size(self.sent_bytes / workers / steps, digits=3)
+        return (
+            f"{subject} {time}, with {sent} sent per worker and step. The training time includes this start-up, and "
+            "the figures per step do not"
+        )
+
+
+def simulate_startup(parts: Sequence[tuple[RecordedSteps, int]], replay: Callable[[RecordedSteps], Replay]) -> Startup:
+    """Return the cost of a start-up, given its consecutive parts and how often each occurs."""
+    seconds: list[float] = []
+    sent = 0
+    for recording, repeats in parts:
+        replayed = replay(recording)
+        seconds += np.diff(replayed.columns["simulated_seconds"], prepend=0.0).tolist() * repeats
+        sent += sum(replayed.list_sent()) * repeats
+    return Startup(tuple(accumulate(seconds)), sent)
 
 
 @dataclass(frozen=True, eq=False)

@@ -21,7 +21,8 @@ from simdist.errors import InputError, SimdistError
 from simdist.optimizers import Rule
 from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism.update_batches import find_smallest_batch
-from simdist.planner.core import plan
+from simdist.planner.core import RunEstimate, plan
+from simdist.program import StepPattern
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.callbacks import OnStep
 from simdist.scenario import Scenario
@@ -29,7 +30,6 @@ from simdist.scenario.overrides import override
 from simdist.scenario.stacking import list_per_worker_methods
 from simdist.scenario.variable_length import find_variable_length_codecs
 from simdist.testing.optimizer_checks import couples_batches, measure_shard_effect, repeat_stack
-from simdist.testing.plan_check import find_unplanned_pattern
 
 T = TypeVar("T")
 ByteFormula: TypeAlias = Callable[[Scenario, Mapping[str, tuple[int, ...]]], float]
@@ -39,6 +39,8 @@ _TOLERANCE = 1e-4
 _OTHER_NETWORK = {"network.bandwidth": "3Mbit/s", "network.latency": "7ms"}
 _RESULTS = {"params_sha256": "parameters", "ledger_sha256": "messages", "simulated_seconds": "simulated times"}
 _STATE_ADVICE = "keep all that changes in the returned state, not in attributes or globals"
+#: Steps that must follow a pattern before it is taken for the method's, since random steps can be alike by chance.
+_MIN_REPEATED_STEPS = 32
 
 
 class NotApplicable(Exception):
@@ -242,6 +244,28 @@ def _check_default_plan(case: Case) -> str | None:
         "step after the start-up; declare the period and the start-up as `step_pattern`, or in a schedule as `cycle` "
         "and `find_step_pattern`"
     )
+
+
+def find_unplanned_pattern(estimate: RunEstimate, sent: Sequence[int]) -> StepPattern | None:
+    """Return None if a plan has the start-up and the steady mean of ``sent``, and otherwise the pattern of ``sent``.
+
+    Steps that follow no pattern, or too few to show one, give ``StepPattern(random=True)``.
+    """
+    first = len(estimate.startup.ends) if estimate.startup else 0
+    first_bytes = estimate.startup.sent_bytes if estimate.startup else 0
+    periods = (len(sent) - first) // estimate.steps
+    if periods < 1:
+        return StepPattern(random=True)
+    steady = sum(sent[first : first + periods * estimate.steps])
+    if steady == periods * estimate.ledger.total_bytes and sum(sent[:first]) == first_bytes:
+        return None
+    patterns = []
+    for period in range(1, len(sent)):
+        differing = (step for step in range(1, len(sent) - period + 1) if sent[step - 1] != sent[step - 1 + period])
+        startup = max(differing, default=0)
+        if len(sent) - startup - period >= _MIN_REPEATED_STEPS:
+            patterns.append(StepPattern(period, startup))
+    return min(patterns, key=lambda one: (one.startup + one.period, one.startup), default=StepPattern(random=True))
 
 
 def _check_repeat(case: Case) -> str | None:

@@ -10,8 +10,7 @@ from simdist.optimizers import AdamW
 from simdist.program import StepPattern
 from simdist.scenario import Scenario
 from simdist.testing import CheckFailed, check_method
-from simdist.testing.invariants import CHECKS
-from simdist.testing.plan_check import find_unplanned_pattern
+from simdist.testing.invariants import CHECKS, find_unplanned_pattern
 from tests.optimizers.catalogue import CASES
 from tests.testing import faulty_methods as faulty
 

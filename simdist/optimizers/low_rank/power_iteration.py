@@ -37,7 +37,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -52,14 +52,13 @@ from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
-from simdist.optimizers.base import MeshShape, ParameterStates, Stack
+from simdist.optimizers.base import MeshShape, ParameterStates, Rule, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
-from simdist.optimizers.low_rank.pending_descent import PendingDescent
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
@@ -98,6 +97,44 @@ class LowRankState(NamedTuple):
     buffer: Tensor
     basis: Tensor
     step: Tensor
+
+
+class PendingDescent(NamedTuple):
+    """The factors of a step, in the orientation of ``stack``.
+
+    It carries out steps 6 to 8 without a temporary of a matrix's size.
+
+    Attributes:
+        scale: the factor on the learning rate.
+        accumulated: M, ``[matrices, rows, n]``, which becomes the new residual.
+        u: U, ``[matrices, n, r]``.
+        cleared: the W whose product with U leaves the residual, ``[matrices, rows, r]``.
+        recompute: returns ``factor`` without guessing any branch; None if none was guessed.
+    """
+
+    rule: Rule
+    variant: LowRankVariant
+    scale: float
+    stack: Stack
+    accumulated: Tensor
+    u: Tensor
+    cleared: Tensor
+    factor: FactorResult
+    recompute: Callable[[], Awaitable[FactorResult]] | None
+
+    async def correct(self) -> PendingDescent:
+        return self if self.recompute is None else self._replace(factor=await self.recompute(), recompute=None)
+
+    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
+        left = self.u[entries] if self.stack.turned else self.factor.update[entries]
+        right = self.factor.update[entries] if self.stack.turned else self.u[entries]
+        torch.baddbmm(self.rule.decayed(self.stack, x, lr), left, right.mT, alpha=-lr * self.scale, out=x)
+
+    def finish(self, state: Any) -> Any:
+        variant = self.variant
+        residual = self.accumulated.baddbmm_(self.cleared, self.u.mT, beta=variant.keep, alpha=-variant.clear)
+        basis = self.factor.basis.to(state.basis.dtype)
+        return state._replace(buffer=residual.to(state.buffer.dtype), basis=basis, step=state.step + 1)
 
 
 class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):

@@ -14,10 +14,11 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
+from simdist.communication.algorithms import Moves, Phase, Plan, collectives_named
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.network.bottleneck_links import find_links, list_main_rates, scale_rates
 from simdist.network.builtin_topologies.star import Star
@@ -29,7 +30,6 @@ from simdist.results.io.repetition import get_repetition
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
-from simdist.runs.replay.latency_chain import build_chain_topology
 from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.scenario.link_rates import (
     UNLIMITED_WINDOW,
@@ -379,3 +379,44 @@ class _Search:
             for axis, workers in {(entry.axis, entry.workers) for entry in entries}
         }
         return {entry: seconds for entry in entries if (seconds := differences[entry.axis, entry.workers]) > 0}
+
+
+class _SingleRound(Plan):
+    """Every collective is one round of empty messages from the first rank to the others."""
+
+    name: ClassVar[str] = "single_round"
+    skew: float | None = None
+
+    @property
+    def meets(self) -> float | None:
+        return self.skew
+
+    def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
+        others = np.arange(1, members)
+        zeros = np.zeros_like(others)
+        return (Phase(1, lambda _: Moves(zeros, others, zeros, zeros)),)
+
+    def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
+        return (0,) * members
+
+
+def build_chain_topology(
+    network: Network, collectives: str, is_delayed: Callable[[int, int], bool], latency: float
+) -> PrebuiltTopology:
+    """Return ``network`` with unlimited rates, on which only the delayed pairs of workers have a ``latency``.
+
+    Every collective takes one round of messages there, and the latency dwarfs all other times. A step thus lasts one
+    latency for each transfer in its longest chain of waits through streams, workers and steps, whatever the recording
+    and the overlap policy.
+
+    Args:
+        collectives: the value of ``network.collectives``, which says whether a send waits for its receive.
+    """
+
+    def delay(source: int, target: int) -> Route:
+        return Route((), latency * (source != target and is_delayed(source, target)))
+
+    relaxed = RelaxedNetwork(network, range(len(network.links)), delay, has_windows=False)
+    relaxed.first_window = math.inf
+    algorithm: Any = _SingleRound(skew=collectives_named(collectives).meets)
+    return PrebuiltTopology.model_construct(built=relaxed, collectives=algorithm)
