@@ -37,7 +37,7 @@ from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
 from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
 from simdist.timing.graph.tasks import GraphTask, StepGraph, count_collectives
-from simdist.timing.graph.uniform_closed_form import WorkersDifferError, evaluate_uniform, is_uniform
+from simdist.timing.graph.uniform_closed_form import WorkersDifferError, is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
 from simdist.timing.shared_results import SharedResults
 
@@ -313,8 +313,6 @@ class StepSimulator:
         if graph.is_unequal:
             return None
         if not self.network.varies:
-            with suppress(WorkersDifferError):
-                return evaluate_uniform(graph, self._times, seconds, lag)
             with suppress(WorkersDifferError):
                 return ClassEvaluator(graph, self._times, seconds, lag).run()
         return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()

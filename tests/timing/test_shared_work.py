@@ -18,7 +18,9 @@ from simdist.timing import step_time
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.pipelined_durations import StreamLoads
 from simdist.timing.compute.scheduler import ScalarScheduler, VectorizedScheduler
+from simdist.timing.graph.class_closed_form import ClassEvaluator
 from simdist.timing.graph.closed_form import ClosedFormEvaluator
+from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.shared_results import SharedResults
@@ -85,9 +87,21 @@ def test_one_worker_represents_identical_workers(changes: dict[str, Any], monkey
     def decline(*args: object) -> NoReturn:
         raise WorkersDifferError
 
-    monkeypatch.setattr(step_time, "evaluate_uniform", decline)
+    monkeypatch.setattr(ClassEvaluator, "run", decline)
     monkeypatch.setattr(step_time, "is_uniform", lambda values: False)
     assert describe(timing) == describe(build_step_simulator(conditions).simulate(STEP))
+
+
+def test_a_collective_that_all_workers_skip_needs_no_flow_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The groups of ``replicas`` share links, so a collective that only some of them skip would need one."""
+    gather = CollectiveOp("all_gather", "replicas", "param_gather", "blocks.0", "bf16", 400_000)
+    passes = [ComputeOp(3e9, purpose=purpose, tensor="blocks.0") for purpose in ("forward", "backward")]
+    micro_batch = tuple((op,) for op in (gather, *passes))
+    halved = override(ISLANDS, {"compute.groups": [{"workers": 8, "device": "h100", "batch_share": 0.5}]})
+    replays = record_calls(monkeypatch, FlowReplay, "run")
+    timing = build_step_simulator(halved).simulate(micro_batch * 2)
+    assert not replays
+    assert timing.duration == pytest.approx(build_step_simulator(ISLANDS).simulate(micro_batch).duration)
 
 
 def test_repeated_steps_are_not_simulated_again(monkeypatch: pytest.MonkeyPatch) -> None:

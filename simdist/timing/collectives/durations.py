@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TypeAlias
 
 import numpy as np
@@ -36,11 +35,6 @@ class GroupDurations:
     disjoint: bool
     links: tuple[Index, ...]
     all_links: Index
-
-    @cached_property
-    def common_seconds(self) -> float | None:
-        """The duration if it is exactly the same in all groups; otherwise None."""
-        return float(self.seconds[0]) if (self.seconds == self.seconds[0]).all() else None
 
     @classmethod
     def from_links(cls, seconds: Floats, links: Iterable[Index]) -> GroupDurations:

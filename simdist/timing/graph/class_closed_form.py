@@ -17,7 +17,7 @@ from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.scheduler import ScalarScheduler
 from simdist.timing.graph.closed_form import LinkUse, TaskTimes, is_uncontended
 from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
-from simdist.timing.graph.uniform_closed_form import WorkersDifferError
+from simdist.timing.graph.uniform_closed_form import WorkersDifferError, is_uniform
 
 #: With more classes, arrays over all workers are used.
 MAX_CLASSES = 8
@@ -74,10 +74,20 @@ class ClassEvaluator:
             free[task.stream] = end
         if not is_uncontended(self._uses, self._timer.num_links):
             return None
-        first, last = (np.array([origin, *times]).take(self._class_of, axis=1) for times in (begins, ends))
-        return TaskTimes(first[1:], last[1:], last.max(axis=0))
+        first = np.array([origin, *begins])
+        last = np.array([origin, *ends])
+        return TaskTimes(self._spread(first[1:]), self._spread(last[1:]), last.max(axis=0)[self._class_of])
+
+    def _spread(self, times: Floats) -> Floats:
+        """Return each worker's column of its class's ``times``; a read-only view if there is only one class."""
+        if len(self._first) == 1:
+            return np.broadcast_to(times, self._seconds.shape)
+        return times.take(self._class_of, axis=1)
 
     def _classify_workers(self) -> None:
+        if is_uniform(self._lag) and is_uniform(self._seconds):  # avoids a comparison of every task on every worker
+            self._class_of[:] = 0
+            self._first.append(0)
         while len(left := np.flatnonzero(self._class_of < 0)):
             if len(self._first) == MAX_CLASSES:
                 raise WorkersDifferError
@@ -89,6 +99,8 @@ class ClassEvaluator:
         """Replace the ready times in ``begin`` and ``end`` by a collective's; False means it needs event simulation."""
         op = task.collective
         assert op is not None
+        if durations == [SKIPPED]:  # all workers skip it together, so it does not matter which links it would use
+            return True
         key = op.axis, op.op, task.payload_bytes, op.root, task.first, task.is_diagnostic
         if key not in self._collectives:
             self._collectives[key] = self._classify_groups(task)
