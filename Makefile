@@ -126,7 +126,7 @@ docs: $(STAMP) ## build the documentation in build/site and check its links
 	@echo "To browse it with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
 reference: $(STAMP) ## regenerate the reference pages in docs/ and the `simdist list` catalog
-	$(BIN)/python -m simdist.commands.reference docs/reference.md
+	$(BIN)/python -m docs.generator.reference docs/reference.md
 
 lint: $(STAMP) ## check style, formatting and types
 	$(BIN)/ruff check .

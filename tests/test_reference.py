@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from docs.generator.reference import NO_EFFECT_CONDITIONS, render_pages, render_reference
+from docs.generator.reference_api import format_docstring
+from docs.generator.reference_combinations import describe_combinations
+from docs.generator.reference_entries import render_docstring, render_entries
 from simdist.codecs import codecs
+from simdist.commands.catalogue import COMPONENT_CHAPTERS
 from simdist.commands.list_command import CATALOG_FILE, render_catalog
-from simdist.commands.reference import COMPONENT_CHAPTERS, NO_EFFECT_CONDITIONS, render_pages, render_reference
-from simdist.commands.reference_api import format_docstring
-from simdist.commands.reference_combinations import describe_combinations
-from simdist.commands.reference_entries import render_docstring, render_entries
 from simdist.commands.shell_completion import scenario_keys
 from simdist.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
 from simdist.scenario.privacy import NOISE

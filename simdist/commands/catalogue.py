@@ -19,6 +19,19 @@ from simdist.tracking import trackers
 
 Rows = list[tuple[str, str]]
 
+#: Component families: chapter title, scenario key and kind.
+COMPONENT_CHAPTERS: tuple[tuple[str, str, ComponentKind], ...] = (
+    ("Workloads", "workload", WORKLOAD),
+    ("Optimizers", "optimizer", OPTIMIZER),
+    ("Schedules", "schedule", SCHEDULE),
+    ("Networks", "network", NETWORK),
+    ("Overlap", "overlap", OVERLAP),
+    ("Gradient compression and robust aggregation", "compression.replicas` or `compression.shards", COMPRESSION),
+    ("Attacks", "attack", ATTACK),
+    ("Privacy noise", "privacy.noise", NOISE),
+    ("Stragglers", "compute.stragglers", STRAGGLERS),
+)
+
 
 def _summarize(registry: Registry[Any], prefix: str = "") -> Rows:
     return [(prefix + name, get_doc_summary(cls)) for name, cls in registry.items()]

@@ -202,7 +202,7 @@ def _copy_examples() -> None:
 
 def _copy_docs() -> None:
     with _creating(Path(DOCS)):
-        shutil.copytree(find_examples().with_name(DOCS), DOCS)
+        shutil.copytree(find_examples().with_name(DOCS), DOCS, ignore=shutil.ignore_patterns("generator"))
     print(f"Wrote {DOCS}/. Start with {DOCS}/index.md")
 
 

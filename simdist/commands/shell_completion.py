@@ -9,10 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from simdist.codecs import codecs
-from simdist.commands.catalogue import CATEGORIES, list_components
+from simdist.commands.catalogue import CATEGORIES, COMPONENT_CHAPTERS, list_components
 from simdist.commands.init_command import DOCS, EXAMPLES, MESHES
 from simdist.commands.list_command import KEYS
-from simdist.commands.reference import COMPONENT_CHAPTERS
 from simdist.errors import InputError
 from simdist.scenario import OPTIMIZER, Scenario
 from simdist.scenario.launch_settings import ENCODED_OPS, ScriptSettings

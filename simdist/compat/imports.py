@@ -7,6 +7,7 @@ import sys
 import warnings
 from functools import partial, reduce
 from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -22,6 +23,9 @@ _LONG_DEPRECATED = """
     running sections side_by_side sizes stragglers sweep_command sweeping trust useful_work utilisation varied_tables
     workloads.corpus workloads.datasets yaml_text
 """
+#: Releases had the generator of the reference pages among the commands. It is now with the docs, in a wheel or a clone.
+_GENERATOR_PREFIX = "simdist.commands.reference"
+_GENERATOR_FOLDERS = [str(root / "docs" / "generator") for root in Path(__file__).parents[1:3]]
 
 
 def install_import_hook() -> None:
@@ -99,7 +103,9 @@ class _Finder:
                 return None
             loader = _AliasLoader()
             return ModuleSpec(fullname, loader, is_package=fullname in self._parents)
-        if fullname in self._adapted and (spec := PathFinder.find_spec(fullname, path)):
+        is_generator = fullname.startswith(_GENERATOR_PREFIX)
+        folders = [*path, *_GENERATOR_FOLDERS] if is_generator else path
+        if (is_generator or fullname in self._adapted) and (spec := PathFinder.find_spec(fullname, folders)):
             loader = _OldNamesLoader(spec.loader)
             spec.loader = loader
             return spec

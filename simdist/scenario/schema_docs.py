@@ -17,8 +17,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
 from simdist.codecs.config import CodecName
-from simdist.optimizers.base import Decay, Rule
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
+from simdist.optimizers.base import Decay
 from simdist.scenario.scenario import KINDS
 from simdist.settings import (
     AbsolutePath,
@@ -93,11 +92,6 @@ def describe_settings(settings: type[BaseModel]) -> list[SettingDoc]:
         if (section := _section_class(hints[name])) is not None:
             keys += [inner._replace(name=f"{name}.{inner.name}") for inner in describe_settings(section)]
     return keys
-
-
-def describe_torch_adapter() -> list[SettingDoc]:
-    """Return the documentation of the settings that a wrapped torch optimizer has beyond those of every optimizer."""
-    return [key for key in describe_settings(TorchOptimizer) if key.name not in Rule.model_fields]
 
 
 def _section_class(hint: Any) -> type[BaseModel] | None:

@@ -1,6 +1,6 @@
 """Old module paths and names lead to the current objects."""
 
-import importlib
+import importlib.util
 import sys
 from pathlib import Path
 
@@ -33,7 +33,7 @@ def test_old_paths_share_the_current_module():
 
 def test_old_names_resolve_and_warn():
     for path, names in RENAMED_NAMES.items():
-        assert has_source(path), "keys must be current modules"
+        assert has_source(path) or path == "simdist.commands.reference", "keys must be current modules"
         module = importlib.import_module(path)
         for name in names:
             with pytest.warns(DeprecationWarning, match=name):
@@ -56,6 +56,11 @@ def test_warning_points_at_the_import(module, name, category, tmp_path):
     with pytest.warns(category, match=module) as caught:
         load_file(file)
     assert {(one.filename, one.lineno) for one in caught} == {(str(file), 1)}
+
+
+def test_released_path_of_the_reference_generator_runs_as_a_script():
+    spec = importlib.util.find_spec("simdist.commands.reference")
+    assert spec.loader.get_code(spec.name).co_filename == str(ROOT / "docs/generator/reference.py")
 
 
 def test_submodule_of_a_split_package():

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import simdist
-from simdist.commands.reference_combinations import render_combinations
+from docs.generator.reference_combinations import render_combinations
 from simdist.errors import InputError
 from simdist.planner.core import build_meta_task, plan
 from simdist.runs.builders import build_job, build_program, load_task

@@ -14,11 +14,12 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from itertools import takewhile
 
-from simdist.commands.reference_api_names import INTERNAL_MEMBERS, list_documented_names
-from simdist.commands.reference_entries import add_links
 from simdist.registry import get_doc_summary
 from simdist.scenario.schema_docs import convert_markup
 from simdist.settings import is_built_in
+
+from .reference_api_names import INTERNAL_MEMBERS, list_documented_names
+from .reference_entries import add_links
 
 _HEAD = """# API
 

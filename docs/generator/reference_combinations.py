@@ -5,11 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from simdist.commands.reference_entries import format_table, link_names
 from simdist.scenario import SCHEDULE, MeshSettings
 from simdist.scenario.combinations import EXCLUSIONS, FEATURES, list_unsupported
 from simdist.schedules import Schedule
 from simdist.schedules.schedule import Conflicts
+
+from .reference_entries import format_table, link_names
 
 
 def render_combinations(page: str) -> str:
