@@ -1,4 +1,8 @@
-"""Generator of the reference pages in docs/ and of ``catalogue.json``, run by ``make reference``."""
+"""Generator of the reference pages in docs/ and of ``catalogue.json``, run by ``make reference``.
+
+A wheel has this folder in ``simdist/docs/``. Its imports are therefore relative, and it has no ``__init__.py``, which
+``simdist list`` would take for a new subpackage that outdates the catalog.
+"""
 
 from __future__ import annotations
 
