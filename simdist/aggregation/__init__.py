@@ -6,12 +6,12 @@ To add one, create a module in this package and list it below. It is imported wh
 from typing import TYPE_CHECKING
 
 from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
-from simdist.aggregation.attacks import SignFlip
 from simdist.aggregation.compression import Compression
 from simdist.aggregation.context import ReductionContext
 from simdist.registry import export_lazily
 
 if TYPE_CHECKING:
+    from simdist.aggregation.attacks import SignFlip as SignFlip
     from simdist.aggregation.centred_clipping import CentredClipping as CentredClipping
     from simdist.aggregation.coordinatewise import MeanAroundMedian as MeanAroundMedian
     from simdist.aggregation.coordinatewise import Median as Median
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from simdist.aggregation.stacked_vectors import aggregate_vectors as aggregate_vectors
     from simdist.aggregation.touched_rows import TouchedRows as TouchedRows
 
-__all__ = ["Aggregation", "Compression", "ReductionContext", "SignFlip", "Tensors", "compressions"]
+__all__ = ["Aggregation", "Compression", "ReductionContext", "Tensors", "compressions"]
 
 _METHODS = {
     "centred_clipping": "simdist.aggregation.centred_clipping:CentredClipping",
@@ -51,6 +51,7 @@ _METHODS = {
     "touched_rows": "simdist.aggregation.touched_rows:TouchedRows",
 }
 _OTHER_EXPORTS = (
+    "simdist.aggregation.attacks:SignFlip",
     "simdist.aggregation.gathered_gradients:FullGradientAggregator",
     "simdist.aggregation.gathered_gradients:Members",
     "simdist.aggregation.stacked_vectors:aggregate_vectors",

@@ -1,4 +1,7 @@
-"""Result objects of the Python API: :class:`Run` for one run and :class:`Study` for a collection of runs."""
+"""Result objects of the Python API: :class:`Run` for one run and :class:`Study` for a collection of runs.
+
+Every run returns a :class:`Run`, so the code that compares or draws runs is imported only by the methods that use it.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +13,27 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
-from simdist.api.plots import Plots
-from simdist.api.target_times import tabulate_fastest, tabulate_target_times
 from simdist.errors import InputError, suggest, warn_caller
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
 from simdist.named_config import to_plain_data
-from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.grouping import identify_runs, label_runs
-from simdist.results.compare.labels import find_differing_settings
-from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.compare.warnings import describe_revisions
-from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run as Record
 from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run, read_run
 from simdist.results.numerics import NumericsWarning
-from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
-from simdist.studies.comparison import build_comparison
 from simdist.units import format_size, format_time, parse_rate, parse_time
 
 if TYPE_CHECKING:
     from pandas import DataFrame
     from torch import Tensor
+
+    from simdist.api.plots import Plots
+    from simdist.results.compare.comparison import Comparison
+    from simdist.results.compare.real_size import RealSizeComparison
 
 
 class _UnknownMethodError(InputError, KeyError):
@@ -158,6 +155,8 @@ class Run:
 
     @property
     def _display_fields(self) -> dict[str, str]:
+        from simdist.results.imported_losses import describe_files
+
         summary, unit = self.summary, self.summary.get("loss_unit", "")
         losses = {kind: summary.get(f"final_{kind}_loss") for kind in ("train", "val")}
         return {
@@ -190,6 +189,10 @@ class Study(Sequence[Run]):
     """
 
     def __init__(self, runs: Sequence[Run]) -> None:
+        from simdist.results.compare.grouping import identify_runs, label_runs
+        from simdist.results.compare.labels import find_differing_settings
+        from simdist.results.compare.warnings import describe_revisions
+
         if not runs:
             raise InputError("got no runs; expected at least one")
         records = align_runs([run.record for run in runs])
@@ -244,6 +247,8 @@ class Study(Sequence[Run]):
 
         If there is only one method, each of its hyperparameter settings gets a row.
         """
+        from simdist.results.summary_tables.comparison import method_table
+
         return frame_from_rows(method_table(self.plot.comparison).records())
 
     def time_to_target(self, target: float | str | Iterable[float | str] | None = None) -> DataFrame:
@@ -256,6 +261,8 @@ class Study(Sequence[Run]):
         Args:
             target: a loss, a metric as in ``"accuracy=0.9"``, or several. Defaults to the target of a report.
         """
+        from simdist.api.target_times import tabulate_target_times
+
         # A folder may have been retimed since it was read.
         fresh = (read_run(run.folder) if run.folder == run._training_folder else run.record for run in self)
         records = [replace(one, label=mark["run"]) for one, mark in zip(fresh, self._identifiers, strict=True)]
@@ -273,6 +280,8 @@ class Study(Sequence[Run]):
         Args:
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
         """
+        from simdist.api.target_times import tabulate_fastest
+
         return tabulate_fastest(self._compare_at(target))
 
     def at_size(
@@ -305,6 +314,8 @@ class Study(Sequence[Run]):
         return compare_folders_at_size(self.folders, model, settings or {}, layout, tokens, target, None, trusted)
 
     def _compare_at(self, target: float | str | None) -> Comparison:
+        from simdist.studies.comparison import build_comparison
+
         return build_comparison(self.folders, target, **describe_request(self))
 
     @property
@@ -315,6 +326,8 @@ class Study(Sequence[Run]):
     @property
     def plot(self) -> Plots:
         """Plotting methods for the figures of a report."""
+        from simdist.api.plots import Plots
+
         records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._identifiers, strict=True)]
         return Plots(records, self.folders, self._compare_at)
 

@@ -22,7 +22,6 @@ from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import keep_stored_padding, warn_of_rerun
 from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
-from simdist.runs.retime.runner import retime_run
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster
 from simdist.runs.sweep.progress import SweepProgress
@@ -114,6 +113,8 @@ def run(
                 hooks=RunCallbacks(on_step, models.append, track),
             )
         if networks:
+            from simdist.runs.retime.runner import retime_run
+
             retime_run(folder, networks)
     return Run(read_run(folder), next(iter(models), None), asked=True, retime=networks)
 
@@ -128,6 +129,7 @@ def _repeat_launch(
 ) -> Run:
     from simdist.launcher.driver.execution import launch_script
     from simdist.runs.relaunch import check_relaunch
+    from simdist.runs.retime.runner import retime_run
     from simdist.tracking.exporter import Exporter
 
     count_networks([settings], networks)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
-from simdist.aggregation.attacks import Attack
+from simdist.aggregation.attack_base import Attack
 from simdist.parallelism.equal_blocks import share_between_blocks, share_requests
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece

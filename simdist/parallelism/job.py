@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 import torch
 
-from simdist.aggregation.attacks import Attack
+from simdist.aggregation.attack_base import Attack
 from simdist.compute_types import Checkpointing, MatmulDtype, PassOperators, add_operators
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
@@ -22,12 +22,12 @@ from simdist.parallelism.local_step import GradientRule, GradientTransform
 from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
-from simdist.parallelism.privacy.mechanism import GaussianMechanism
 from simdist.program import MeshShape, Worker
 from simdist.program.forward_segment import CostScales
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
 
 if TYPE_CHECKING:
+    from simdist.parallelism.privacy.mechanism import GaussianMechanism
     from simdist.workloads.workload import Task
 
 
@@ -175,6 +175,10 @@ class Job:
     @property
     def privacy(self) -> GaussianMechanism | None:
         """The transform that clips each example's gradient and adds noise, if any."""
+        if not self.transforms:  # a plain run does not load the mechanism
+            return None
+        from simdist.parallelism.privacy.mechanism import GaussianMechanism
+
         return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:

@@ -31,7 +31,6 @@ from simdist.program.exchange_options import ExchangeOptionsProgram
 from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
-from simdist.runs.privacy import add_privacy, review_privacy
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
@@ -185,12 +184,17 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         job = replace(job, shard_rules=tuple(rules))
     if scenario.mesh.shard_dim == "auto" or scenario.mesh.experts > 1:
         job = replace(job, shard_dims=select_shard_dims(job, only_experts=scenario.mesh.shard_dim is None))
-    job = add_privacy(scenario, job, planned)
+    privacy_notes: list[str] = []
+    if scenario.privacy is not None:
+        from simdist.runs.privacy import add_privacy, review_privacy
+
+        job = add_privacy(scenario, job, planned)
+        privacy_notes += review_privacy(scenario, job, planned)
     notes = review_settings(scenario, job, planned)
     if planned:
         job, assumptions = assume_row_shares(scenario, job)
         notes += assumptions
-    notes += review_privacy(scenario, job, planned)
+    notes += privacy_notes
     notes += describe_padding(job)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
     return replace(job, notes=tuple(notes))

@@ -19,7 +19,6 @@ from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.callbacks import NO_CALLBACKS
 from simdist.runs.folder import summarize_run
 from simdist.runs.observers import RunObserver
-from simdist.runs.privacy_accounting import summarize_privacy
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.runs.user_code import list_modified
 from simdist.tracking.async_logger import NULL_LOGGER
@@ -212,7 +211,7 @@ class Session:
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),
             **self.scenario.schedule.summarize(self.scenario.mesh.shape, self.scenario.seed),
-            **summarize_privacy(self.scenario, self.job, "mesh_changes" in self.extra),
+            **self._summarize_privacy(),
             "wall_seconds": self.wall_seconds,
             "sent_bytes_total": self._sent,
             "sent_bytes_per_worker_per_step": self._sent / self.scenario.workers / len(rows) if rows else 0.0,
@@ -228,6 +227,13 @@ class Session:
         self.tracker_logger.end(rows, summary)
         self.publish()
         return summary
+
+    def _summarize_privacy(self) -> dict[str, Any]:
+        if self.scenario.privacy is None:
+            return {}
+        from simdist.runs.privacy_accounting import summarize_privacy
+
+        return summarize_privacy(self.scenario, self.job, "mesh_changes" in self.extra)
 
 
 def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:

@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, SerializeAsAny
 
 from simdist.named_config import ComponentKind
-from simdist.parallelism.privacy import IndependentNoise, Noise, noises
+from simdist.parallelism.privacy.noise_base import IndependentNoise, Noise, noises
 from simdist.settings import Coerced, NonNegativeFloat, PositiveFloat, Settings
 
-NOISE = ComponentKind(noises, Noise, "simdist.parallelism.privacy")
+NOISE = ComponentKind(noises, Noise, "simdist.parallelism.privacy.noise")
 
 
 class PrivacySettings(Settings):

@@ -9,7 +9,7 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, fie
 
 from simdist.aggregation.aggregation import COMPRESSION as COMPRESSION
 from simdist.aggregation.aggregation import Aggregation, CompressionSetting
-from simdist.aggregation.attacks import Attack, attacks
+from simdist.aggregation.attack_base import Attack, attacks
 from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
 from simdist.named_config import ComponentKind

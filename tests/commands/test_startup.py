@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import json
 import pkgutil
 import subprocess
@@ -38,6 +38,27 @@ HEAVY = {
     "pytest",
 }
 
+#: Modules and packages that only other kinds of runs and reports use.
+OPTIONAL = (
+    "simdist.aggregation.attacks",
+    "simdist.parallelism.privacy.mechanism",
+    "simdist.parallelism.privacy.noise",
+    "simdist.parallelism.privacy.per_example",
+    "simdist.parallelism.privacy.sampling",
+    "simdist.runs.privacy",
+    "simdist.runs.privacy_accounting",
+    "simdist.schedules.decentralized",
+    "simdist.results.compare",
+    "simdist.results.summary_tables",
+    "simdist.studies",
+)
+
+PLAIN_RUNS = """
+import simdist
+simdist.run("short.yaml", progress=False)
+simdist.run("short.yaml", settings={"optimizer": {"name": "orth_dion", "lr": 0.01, "rank": 2}})
+"""
+
 PROGRAM = """
 import json, sys
 from simdist.commands.cli import app
@@ -58,17 +79,25 @@ mesh: {shards: 2}
 """
 
 
-def loaded(*commands: tuple[str, ...]) -> set[str]:
-    """Return the modules that a new process has loaded after running ``commands``."""
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, json.dumps(commands)], capture_output=True, text=True, check=True, timeout=300
-    )
+def loaded(*commands: tuple[str, ...], code: str = "") -> set[str]:
+    """Return the modules that a new process has loaded after running ``code`` and then ``commands``."""
+    arguments = [sys.executable, "-c", code + PROGRAM, json.dumps(commands)]
+    done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=300)
     return set(json.loads(done.stdout.splitlines()[-1]))
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("start_up")
+
+
+def test_plain_runs_load_no_attack_privacy_gossip_or_comparison(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("short.yaml").write_text(SCENARIO, encoding="utf-8")
+    every = loaded(("run", "short.yaml"), code=PLAIN_RUNS)
+    assert "simdist.optimizers.orth_dion" in every
+    assert all(importlib.util.find_spec(name) for name in OPTIONAL)
+    assert not every.intersection(OPTIONAL)
 
 
 @pytest.mark.slow

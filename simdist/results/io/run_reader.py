@@ -20,8 +20,6 @@ from simdist.compat.scenario_comparison import align_conditions, align_scenario,
 from simdist.compat.scenarios import infer_release, pin_bucket_order, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.folder_format import check_folder
-from simdist.results.compare.display_order import sweep_sort_key
-from simdist.results.compare.grouping import label_runs
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_discovery import TUNING_FILE as TUNING_FILE
 from simdist.results.io.run_discovery import explain_missing_run
@@ -304,6 +302,8 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
     Raises:
         InputError: if a path is missing, has no run with a summary, or has a damaged run.
     """
+    from simdist.results.compare.display_order import sweep_sort_key  # reading one run needs no comparison
+
     folders: dict[Path, tuple[int, Path]] = {}
     for at, path in enumerate(paths):
         found = [folder for folder, kind in find_result_folders(path) if kind == "finished"]
@@ -320,6 +320,8 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
 
 def label_found_runs(runs: Sequence[Run]) -> list[Run]:
     """Label each run by what tells it from the others, and by its status if it stopped early."""
+    from simdist.results.compare.grouping import label_runs
+
     names = label_runs([run.scenario for run in runs], [run.path.resolve().name for run in runs])
     return [
         replace(run, label=label if run.finished else f"{label} ({run.status})")
