@@ -186,7 +186,7 @@ def _print_summary(comparison: Comparison) -> None:
 def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: Comparison) -> None:
     short_tables = [shorten_table(table, comparison) for table in found]
     if any(table.name == "baseline" for table in short_tables):  # it already gives these times as ratios
-        redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.panel_networks}
+        redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.data.panel_networks}
         short_tables = [table.select_columns({*table.header} - redundant) for table in short_tables]
     show_tables(short_tables, comparison.target_description, show_significance=comparison.seeds > 1)
     for omission in used.describe_omissions():

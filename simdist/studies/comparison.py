@@ -132,7 +132,7 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
     """Plan the synchronous methods that cross the slow links on one site, or note why that is impossible."""
     if not comparison.target.exists or len(comparison.shown) * len(comparison.timings.common) < 2:
         return comparison
-    slow = comparison.traffic.get("slow-link", {})
+    slow = comparison.data.traffic.get("slow-link", {})
     runs = {label: run for label, run in comparison.first_runs.items() if slow.get(label) and _can_leave_sites(run)}
     if not runs:
         return comparison

@@ -225,7 +225,7 @@ def _add_study(
     size = f" with {format_count(parameters)} parameters" if parameters else ""
     size += f", on the rung {study.rung.label}" if study.rung else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
-    notes = [*notes, *(one.describe() for one in study.differences if one.condition in (MODEL, BATCH, TUNING))]
+    notes = [*notes, *(one.describe() for one in study.data.differences if one.condition in (MODEL, BATCH, TUNING))]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
         notes.append(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "

@@ -189,7 +189,9 @@ def test_runs_are_grouped_by_what_they_computed(launch: Launch) -> None:
     launch("b", settings={"network.bandwidth": "10Mbit/s"})
     [method] = (comparison := compare([Path("runs")])).methods
     assert comparison.timings.common == (1e7, 1e9)
-    assert comparison.step_seconds["1 Gbit/s"][method.label] == pytest.approx(method.runs[0].summary["step_seconds"])
+    assert comparison.data.step_seconds["1 Gbit/s"][method.label] == pytest.approx(
+        method.runs[0].summary["step_seconds"]
+    )
     Path("train.py").write_text(f"{SCRIPT}# edited\n")
     launch("c")
     assert len(compare([Path("runs")]).methods) == 2

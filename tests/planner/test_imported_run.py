@@ -159,7 +159,7 @@ def test_a_single_published_loss_is_compared_with_a_curve(import_text):
 
 def test_curves_with_other_seeds_are_one_method(import_text):
     runs = [import_text(f"step,val_loss\n9,{3 + seed}\n", f"run{seed}", {"seed": seed}) for seed in (0, 1)]
-    assert build_comparison([run.folder for run in runs]).final_losses == {"AdamW": {0: 3, 1: 4}}
+    assert build_comparison([run.folder for run in runs]).data.final_losses == {"AdamW": {0: 3, 1: 4}}
 
 
 def test_explicit_steps_cut_the_curve_with_a_note(import_text):

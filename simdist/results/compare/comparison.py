@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import InitVar, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
@@ -19,18 +19,18 @@ import numpy as np
 
 from simdist.results.compare.assumptions import describe_unshown_retimings, select_retimings
 from simdist.results.compare.budgets import merge_budgets
-from simdist.results.compare.conditions import TIMING, Difference
+from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, add_significance, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.link_use import LinkUse
 from simdist.results.compare.loss_metrics import (
     USER_TARGET_RULE,
+    CurveKind,
     LossKind,
     Target,
     choose_target,
     lacks_loss,
-    sent_per_worker,
     value_at_targets,
 )
 from simdist.results.compare.margins import Margin, measure_margin
@@ -55,7 +55,7 @@ from simdist.results.compare.timings import (
     merge_repeated_runs,
     rank_on_grid,
 )
-from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
+from simdist.results.compare.traffic import measure_traffic
 from simdist.results.compare.warnings import describe_revisions, list_caveats, list_target_caveats, list_warnings
 from simdist.results.imported_losses import describe_origin
 from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished, label_found_runs
@@ -66,11 +66,6 @@ from simdist.results.io.tuning_file import TuningRecord, read_tunings
 MAX_SHOWN_METHODS = 10
 #: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
-#: cached properties that comparisons at different targets share
-_INDEPENDENT_OF_TARGET = (
-    "differences", "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks",
-    "traffic", "well_tuned",
-)  # fmt: skip
 
 
 class StepLimit(Protocol):
@@ -104,6 +99,95 @@ class Alternative(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
+class ComparisonData:
+    """The results shared by every :class:`Comparison` of these runs whose target is one of ``losses`` on ``curve``."""
+
+    runs: Sequence[Run]
+    shown: Sequence[Method]
+    timings: Timings
+    tunings: Sequence[TuningRecord]
+    link_use: Mapping[Path, LinkUse]
+    curve: CurveKind
+    losses: Sequence[float]
+
+    @cached_property
+    def mixes_revisions(self) -> bool:
+        """Whether the runs come from simdist versions that compute different losses."""
+        return bool(describe_revisions(self.runs))
+
+    @cached_property
+    def differences(self) -> list[Difference]:
+        """The conditions that differ between the methods, other than those being compared."""
+        return find_run_differences(self.shown, self.tunings, self.link_use)
+
+    @cached_property
+    def well_tuned(self) -> bool:
+        """Whether every plotted method was tuned on several seeds, with an untied optimum inside its tuning grid."""
+        known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
+        return {*map(modernize_label, known)} >= {method.label for method in self.shown}
+
+    @cached_property
+    def panel_networks(self) -> dict[str, Mapping[Run, StepColumns]]:
+        """Per-step metrics as network name -> run -> columns, with one network per figure panel.
+
+        The networks are up to three bandwidths at which all runs were simulated. If there is no such bandwidth, a
+        single entry holds each run on the network it was trained with.
+        """
+        rates = self.timings.panel_bandwidths()
+        if rates:
+            return {rate_label(rate): self.timings.at_bandwidth(rate) for rate in rates}
+        return {OWN_NETWORK: self.timings.own}
+
+    @cached_property
+    def timed_networks(self) -> Sequence[tuple[str, Mapping[Run, StepColumns]]]:
+        """Like the items of :attr:`panel_networks`, for every common bandwidth. Close ones may have equal names."""
+        timed = [(rate_label(rate), self.timings.at_bandwidth(rate)) for rate in self.timings.common]
+        return timed or [*self.panel_networks.items()]
+
+    @cached_property
+    def step_seconds(self) -> dict[str, dict[str, float]]:
+        """Mean simulated seconds per step, as network name -> method -> seconds, on :attr:`timed_networks`."""
+        return {
+            name: {one.label: fmean(mean_step_seconds(run, steps[run]) for run in one.runs) for one in self.shown}
+            for name, steps in self.timed_networks
+        }
+
+    @cached_property
+    def final_losses(self) -> dict[str, dict[int, float]]:
+        """Method -> seed -> final loss (infinity if diverged), for plotted methods with completed runs."""
+        return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
+
+    @cached_property
+    def final_loss_verdict(self) -> Verdict | None:
+        """The ranking by final loss, or None if no run has a final loss."""
+        return rank_methods(self.final_losses).at() if self.final_losses else None
+
+    @cached_property
+    def traffic(self) -> dict[str, dict[str, float]]:
+        """Mean bytes per step of all workers, as kind -> method -> bytes.
+
+        The kinds are ``slow-link`` (links whose rate is ``network.bandwidth``; only if known) and ``total``.
+        """
+        return measure_traffic(self.shown)
+
+    @property
+    def uses_slow_links(self) -> bool:
+        """Whether the traffic on links limited by ``network.bandwidth`` is known, and nonzero for a plotted method."""
+        return any(self.traffic.get("slow-link", {}).values())
+
+    @cached_property
+    def log_times(self) -> dict[str, dict[int, Column]]:
+        """Method -> seed -> log simulated seconds to each loss on :attr:`timed_networks`: [losses, networks]."""
+        tables = [steps for _, steps in self.timed_networks]
+        return log_seconds_to_targets(self.shown, np.array(self.losses), tables, self.curve)
+
+    @cached_property
+    def time_ranking(self) -> Ranking:
+        """The ranking by :attr:`log_times`: [losses, networks]."""
+        return rank_methods(self.log_times, self.final_losses)
+
+
+@dataclass(frozen=True, eq=False)
 class Comparison:
     """A set of runs grouped into methods, with the derived metrics that reports and figures show.
 
@@ -123,10 +207,11 @@ class Comparison:
         baseline_target: the default target, if too few methods reach it and ``target`` is a loss that they share.
         alignment: sentences on the runs that were retimed to match the others; empty if none were.
         alternatives: the other assumptions under which the conclusion was tested.
-        bottlenecks: method -> name of the first and the last of :attr:`networks` -> what limits a step there.
+        bottlenecks: method -> name of the first and the last of ``data.timed_networks`` -> what limits a step there.
         link_use: the overlap and the connections that the runs achieve, by folder, where their recordings were read.
         rung: the rung to which the runs belong, if they are one of several.
         rungs: the comparison of every rung, if this is the largest one and stands for all of them in a report.
+        data: the results that do not depend on the chosen target; derived from the fields, unless given as ``shared``.
     """
 
     runs: Sequence[Run]
@@ -147,6 +232,13 @@ class Comparison:
     link_use: Mapping[Path, LinkUse] = field(default_factory=dict)
     rung: Rung | None = None
     rungs: Mapping[Rung, Comparison] = field(default_factory=dict)
+    shared: InitVar[ComparisonData | None] = None
+    data: ComparisonData = field(init=False, repr=False)
+
+    def __post_init__(self, shared: ComparisonData | None) -> None:
+        # dataclasses.replace does not pass `data` on, so a copy with other fields never has stale results.
+        inputs = (self.runs, self.shown, self.timings, self.tunings, self.link_use)
+        object.__setattr__(self, "data", shared or ComparisonData(*inputs, self.target.curve, [self.target.loss]))
 
     def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
         """Yield the comparison at each of ``losses``, which are values of the target's curve.
@@ -154,17 +246,11 @@ class Comparison:
         This equals replacing the target, but times and ranks the methods at all losses in one pass. Only the
         comparison's own target has alternatives.
         """
-        times = self._measure_log_times(losses)
-        ranking = rank_methods(times, self.final_losses)
-        shared = {name: getattr(self, name) for name in _INDEPENDENT_OF_TARGET}
-        for row, loss in enumerate(losses):
-            if loss == self.target.loss:
-                yield self
-                continue
+        shared = replace(self.data, losses=losses)
+        for loss in losses:
             target = replace(self.target, loss=loss, rule=USER_TARGET_RULE)
-            other = replace(self, target=target, baseline_target=None, alternatives=())
-            vars(other).update(shared, network_log_times=_select(times, row), time_ranking=ranking.select_row(row))
-            yield other
+            other = replace(self, target=target, baseline_target=None, alternatives=(), shared=shared)
+            yield self if loss == self.target.loss else other
 
     def notices(self, beside: Path | None = None) -> list[str]:
         """Return warnings about runs that are not comparable with the others.
@@ -192,25 +278,10 @@ class Comparison:
         obstacles = {label: why for label, why in self.one_site_obstacles.items() if label in self.reaching}
         return explain_missing_reference(obstacles, self.one_site is not None)
 
-    @cached_property
-    def mixes_revisions(self) -> bool:
-        """Whether the runs come from simdist versions that compute different losses."""
-        return bool(describe_revisions(self.runs))
-
-    @cached_property
-    def differences(self) -> list[Difference]:
-        """The conditions that differ between the methods, other than those being compared."""
-        return find_run_differences(self.shown, self.tunings, self.link_use)
-
     @property
     def condition_notes(self) -> list[str]:
         """The sentences that precede any verdict: which conditions differ, and which were made equal."""
-        return [*(difference.describe() for difference in self.differences), *filter(None, [self.alignment])]
-
-    @property
-    def timing_differences(self) -> str:
-        """The sentences of :attr:`differences` on timing settings."""
-        return " ".join(one.describe() for one in self.differences if one.condition is TIMING)
+        return [*(difference.describe() for difference in self.data.differences), *filter(None, [self.alignment])]
 
     @property
     def fixed_upload(self) -> bool:
@@ -259,38 +330,6 @@ class Comparison:
     def one_site(self) -> OneSiteReference | None:
         """The fastest way to the target loss without the slow links, if one is known."""
         return find_reference(self.shown, self.alone, self.target, self.time_curves)
-
-    @cached_property
-    def well_tuned(self) -> bool:
-        """Whether every plotted method was tuned on several seeds, with an untied optimum inside its tuning grid."""
-        known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
-        return {*map(modernize_label, known)} >= {method.label for method in self.shown}
-
-    @cached_property
-    def panel_networks(self) -> dict[str, Mapping[Run, StepColumns]]:
-        """Per-step metrics as network name -> run -> columns, with one network per figure panel.
-
-        The networks are up to three bandwidths at which all runs were simulated. If there is no such bandwidth, a
-        single entry holds each run on the network it was trained with.
-        """
-        rates = self.timings.panel_bandwidths()
-        if rates:
-            return {rate_label(rate): self.timings.at_bandwidth(rate) for rate in rates}
-        return {OWN_NETWORK: self.timings.own}
-
-    @cached_property
-    def networks(self) -> Mapping[str, Mapping[Run, StepColumns]]:
-        """Per-step metrics as network name -> run -> columns, for every bandwidth at which all runs were simulated.
-
-        If there is no such bandwidth, a single entry holds each run on the network it was trained with.
-        """
-        return dict(self.timed_networks)
-
-    @cached_property
-    def timed_networks(self) -> Sequence[tuple[str, Mapping[Run, StepColumns]]]:
-        """The items of :attr:`networks`, including bandwidths so close that their names are equal."""
-        timed = [(rate_label(rate), self.timings.at_bandwidth(rate)) for rate in self.timings.common]
-        return timed or [*self.panel_networks.items()]
 
     @property
     def shown_runs(self) -> list[Run]:
@@ -342,28 +381,10 @@ class Comparison:
         """Whether all drawn runs are launched scripts that reported no loss, so that only bytes and time compare."""
         return all(lacks_loss(run, self.target.kind) for run in self.shown_runs)
 
-    @cached_property
-    def step_seconds(self) -> dict[str, dict[str, float]]:
-        """Mean simulated seconds per step, as network name -> method -> seconds, for each of :attr:`networks`."""
-        return {
-            name: {one.label: fmean(mean_step_seconds(run, steps[run]) for run in one.runs) for one in self.shown}
-            for name, steps in self.networks.items()
-        }
-
     @property
     def final_kind(self) -> LossKind:
         """The loss (validation or training) that is compared at the end of training."""
         return self.shown[0].settings[0].kind
-
-    @cached_property
-    def final_losses(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> final loss (infinity if diverged), for plotted methods with completed runs."""
-        return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
-
-    @cached_property
-    def final_loss_verdict(self) -> Verdict | None:
-        """The ranking by final loss, or None if no run has a final loss."""
-        return rank_methods(self.final_losses).at() if self.final_losses else None
 
     @cached_property
     def low_target(self) -> Target | None:
@@ -391,8 +412,8 @@ class Comparison:
 
     @cached_property
     def network_log_times(self) -> dict[str, dict[int, Column]]:
-        """Method -> seed -> log simulated seconds to the target loss on each of :attr:`timed_networks`."""
-        return _select(self._measure_log_times([self.target.loss]), 0)
+        """Method -> seed -> log simulated seconds to the target loss on each of ``data.timed_networks``."""
+        return _select(self.data.log_times, self.data.losses.index(self.target.loss))
 
     @cached_property
     def mean_log_times(self) -> dict[str, Column]:
@@ -412,23 +433,19 @@ class Comparison:
 
     @cached_property
     def time_ranking(self) -> Ranking:
-        """The ranking by time to the target loss on each of :attr:`timed_networks`."""
-        return rank_methods(self.network_log_times, self.final_losses)
-
-    def _measure_log_times(self, losses: Sequence[float]) -> dict[str, dict[int, Column]]:
-        tables = [steps for _, steps in self.timed_networks]
-        return log_seconds_to_targets(self.shown, np.array(losses), tables, self.target.curve)
+        """The ranking by time to the target loss on each of ``data.timed_networks``."""
+        return self.data.time_ranking.select_row(self.data.losses.index(self.target.loss))
 
     def rank_choices(self, target: Target) -> tuple[dict[str, dict[int, Column]], Ranking]:
-        """Rank one site alone, if it reaches ``target``, and the methods on each of :attr:`panel_networks`.
+        """Rank one site alone, if it reaches ``target``, and the methods on each of ``data.panel_networks``.
 
         Returns:
             Label -> seed -> log simulated seconds to the target on each network (infinity if never), and the ranking.
         """
         goal = np.array([target.loss])
-        networks = [*self.panel_networks.values()]
+        networks = [*self.data.panel_networks.values()]
         times = _select(log_seconds_to_targets(self.shown, goal, networks, target.curve), 0)
-        losses = dict(self.final_losses)
+        losses = dict(self.data.final_losses)
         if alone := find_reference(self.shown, self.alone, target, {}):
             [method] = [one for one in self.shown if one.label == alone.method]
             by_seed = measure_one_site(method, self.alone[alone.method], goal, target.curve)
@@ -436,33 +453,8 @@ class Comparison:
             losses[alone.label] = losses.get(alone.method, {})
         return times, rank_methods(times, losses)
 
-    @cached_property
-    def log_bytes(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> log of the bytes sent per worker until the target loss is reached (infinity if never)."""
-        return self._log_at_target(lambda run: sent_per_worker(run.steps))
-
-    @cached_property
-    def log_slow_link_bytes(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> log of the bytes that all workers send over the slow links to reach the target loss.
-
-        Slow links are those whose rate is ``network.bandwidth``. Valid only if :attr:`uses_slow_links` is true.
-        """
-        return self._log_at_target(accumulate_slow_link_bytes)
-
-    @cached_property
-    def traffic(self) -> dict[str, dict[str, float]]:
-        """Mean bytes per step of all workers, as kind -> method -> bytes.
-
-        The kinds are ``slow-link`` (links whose rate is ``network.bandwidth``; only if known) and ``total``.
-        """
-        return measure_traffic(self.shown)
-
-    @property
-    def uses_slow_links(self) -> bool:
-        """Whether the traffic on links limited by ``network.bandwidth`` is known, and nonzero for a plotted method."""
-        return any(self.traffic.get("slow-link", {}).values())
-
-    def _log_at_target(self, column: Callable[[Run], Column]) -> dict[str, dict[int, float]]:
+    def measure_log_bytes(self, column: Callable[[Run], Column]) -> dict[str, dict[int, float]]:
+        """Return method -> seed -> log of a run's cumulative bytes ``column`` at the target loss; infinity if never."""
         target = np.array([self.target.loss])
         with np.errstate(divide="ignore"):
             return {

@@ -28,13 +28,13 @@ def count_choices(comparison: Comparison) -> int:
 
 
 def find_leaders(comparison: Comparison, at: int) -> list[str]:
-    """Return the methods that tie for the shortest time on ``comparison.timed_networks[at]``, without one site alone.
+    """Return the methods that tie for the shortest time on ``data.timed_networks[at]``, without one site alone.
 
     The time is that to the target or, for runs without losses, that of a step.
     """
     logs: Mapping[str, float]
     if comparison.lacks_losses:
-        steps = comparison.step_seconds[comparison.timed_networks[at][0]]
+        steps = comparison.data.step_seconds[comparison.data.timed_networks[at][0]]
         logs = {label: math.log(seconds) if seconds else -math.inf for label, seconds in steps.items()}
     else:
         logs = {label: comparison.mean_log_times[label][at] for label in comparison.reaching}

@@ -72,7 +72,7 @@ def plot_bytes_by_purpose(comparison: Comparison) -> Figure:
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
     scale, unit = size_scale(max(sum(table.values()) for table in tables))
-    traffic = {kind: np.array([*sizes.values()]) for kind, sizes in comparison.traffic.items()}
+    traffic = {kind: np.array([*sizes.values()]) for kind, sizes in comparison.data.traffic.items()}
     slow = traffic.get("slow-link", traffic["total"])
     separate = not np.allclose(slow, traffic["total"])
     figure, [axes] = new_figure(1.35 + (0.56 if separate else 0.42) * len(tables) + 0.2 * ((len(keys) + 1) // 2))

@@ -109,9 +109,9 @@ def draw_selected(
 def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
     """Return where a figure's data come from, its unequal conditions, and what a winner's time assumes."""
     if drawn.name == LADDER_FIGURE:
-        notes = (summarize_differences(own.differences) for own in comparison.rungs.values())
+        notes = (summarize_differences(own.data.differences) for own in comparison.rungs.values())
         return "; ".join(filter(None, dict.fromkeys([comparison.origin, *notes])))
-    unequal = summarize_differences(comparison.differences)
+    unequal = summarize_differences(comparison.data.differences)
     assumptions = summarize_assumptions(comparison) if drawn.names_winner else unequal
     rung = comparison.rung.label if comparison.rung else ""
     return "; ".join(filter(None, [rung, comparison.origin, assumptions]))
@@ -184,9 +184,9 @@ def _loss_vs_time(comparison: Comparison) -> ReportFigure:
     caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
     if not timed.steps:
         caption = f"Each run under its own network: {PER_LINK_RATES}."
-    elif OWN_NETWORK in comparison.panel_networks:
+    elif OWN_NETWORK in comparison.data.panel_networks:
         caption = f"No bandwidth is common to these runs, so each is shown under its own network; {RETIME_HINT}."
-    elif len(comparison.panel_networks) == 1:
+    elif len(comparison.data.panel_networks) == 1:
         caption = f"Only one bandwidth is common to these runs; {RETIME_HINT}."
     return ReportFigure("loss_vs_time", title, caption, plot_loss_vs_time(comparison))
 
@@ -210,7 +210,7 @@ def _pareto(comparison: Comparison) -> ReportFigure:
         "" if comparison.has_simulated_time else "a run took no simulated time"
     ):
         return ReportFigure("pareto", title, "", None, reason)
-    if not any(math.isfinite(sum(losses.values())) for losses in comparison.final_losses.values()):
+    if not any(math.isfinite(sum(losses.values())) for losses in comparison.data.final_losses.values()):
         return ReportFigure("pareto", title, "", None, "no method has a final loss")
     caption = "Costs cover the whole run; lower left is better. The gray line is the Pareto front."
     return ReportFigure("pareto", title, caption, plot_pareto(comparison))

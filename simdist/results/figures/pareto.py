@@ -31,7 +31,7 @@ from simdist.results.figures.style import (
 @with_style
 def plot_pareto(comparison: Comparison) -> Figure:
     """Draw each method's final loss, with its confidence interval, against total bytes and simulated time."""
-    places = comparison.panel_networks
+    places = comparison.data.panel_networks
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
     totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.shown_runs}
     shares = slow_link_shares(comparison.shown_runs)
@@ -48,7 +48,7 @@ def plot_pareto(comparison: Comparison) -> Figure:
     styles = assign_styles(comparison)
     losses: dict[str, Interval[float]] = {
         label: mean_interval([*values.values()])
-        for label, values in comparison.final_losses.items()
+        for label, values in comparison.data.final_losses.items()
         if all(map(math.isfinite, values.values()))
     }
     for at, (axes, (title, cost)) in enumerate(zip(panels, costs.items(), strict=True)):

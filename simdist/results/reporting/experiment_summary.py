@@ -8,7 +8,7 @@ from typing import Any
 
 from simdist.results.compare.assumptions import flatten_assumptions, format_changes, list_shown_changes
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.conditions import summarize_differences
+from simdist.results.compare.conditions import TIMING, summarize_differences
 from simdist.results.compare.labels import LABEL_DEFINITIONS, display_name, format_setting, join_words, rate_label
 from simdist.results.compare.privacy import describe_privacy
 from simdist.results.config_diff import flatten_config
@@ -185,11 +185,11 @@ def _describe_overlap(comparison: Comparison) -> str:
 
 def summarize_assumptions(comparison: Comparison) -> str:
     """Return the overlap and the latency in a few words, for figures that are read without the report."""
-    if comparison.timing_differences:
-        return summarize_differences(comparison.differences)
+    if any(one.condition is TIMING for one in comparison.data.differences):
+        return summarize_differences(comparison.data.differences)
     overlap = _describe_overlap(comparison)
     parts = ["no overlap" if overlap == "none" else f"overlap {overlap}", _describe_latency(comparison)]
-    return "; ".join(filter(None, [", ".join(filter(None, parts)), summarize_differences(comparison.differences)]))
+    return "; ".join(filter(None, [", ".join(filter(None, parts)), summarize_differences(comparison.data.differences)]))
 
 
 def _describe_ranks(settings: list[dict[str, Any]]) -> str:

@@ -98,7 +98,7 @@ def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> d
         "text": target.text,
         "goal": target.goal,
         "loss": target.plain_loss,
-        "winners": [state_winner(comparison, at) for at in range(len(comparison.timed_networks))],
+        "winners": [state_winner(comparison, at) for at in range(len(comparison.data.timed_networks))],
         "lines": lines,
         "missed": [label for label in rated if label not in (*logs, *near)],
         "alone": alone and {"name": alone.label, "seconds": alone.seconds},
@@ -128,7 +128,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
     if comparison.lacks_losses:
         return None
     kind = comparison.target.kind
-    networks = comparison.timed_networks
+    networks = comparison.data.timed_networks
     own = {run: run.steps for run in comparison.shown_runs}
     slow_links = {
         run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run)} for run in comparison.shown_runs
@@ -150,7 +150,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
             "half": _to_json(losses.half_width[keep]) if losses.count > 1 else None,
             "steps": _to_json(steps[keep]),
             "bytes": _to_json(sent[keep]),
-            "slowLinkBytes": _to_json(slow[keep]) if comparison.uses_slow_links else None,
+            "slowLinkBytes": _to_json(slow[keep]) if comparison.data.uses_slow_links else None,
             "seconds": [_to_json(each[keep]) for each in seconds],
         }
 

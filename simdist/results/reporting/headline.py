@@ -58,7 +58,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     """Return what is fastest in each range of bandwidth or, without ranges, the best time, final loss and bytes."""
     statements = comparison.condition_notes
     robustness = describe_alternatives(comparison)
-    if comparison.mixes_revisions:
+    if comparison.data.mixes_revisions:
         statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
         statements.append(f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory.")
@@ -147,16 +147,16 @@ def _describe_misses(comparison: Comparison) -> list[str]:
 
 
 def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
-    """Return who reaches the target first on ``comparison.timed_networks[at]``, and the rest of the statement."""
+    """Return who reaches the target first on ``comparison.data.timed_networks[at]``, and the rest of the statement."""
     leaders = find_leaders(comparison, at)
     verdict = comparison.time_ranking.at(at)
     if not leaders or verdict is None:
         return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
     who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
-    where, time = _describe_network(comparison.timed_networks[at][0]), _format_log_time(best)
+    where, time = _describe_network(comparison.data.timed_networks[at][0]), _format_log_time(best)
     if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
         time += f", a significant lead{' across sites' if comparison.one_site else ''}"
-        time += "" if comparison.well_tuned else " for these settings"
+        time += "" if comparison.data.well_tuned else " for these settings"
     elif _list_undecided(comparison, verdict, leaders):
         time += f"; {join_labels((one for one in verdict.tied if one not in leaders), 'or', 3)} may be as fast"
     if (alone := comparison.one_site) and math.log(alone.seconds) <= best:
@@ -169,7 +169,7 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
 
 def build_headline_table(comparison: Comparison) -> Table:
     """Return a row per plotted method: final loss, bytes per step, time to the target loss at up to 3 bandwidths."""
-    target, traffic = comparison.target, comparison.traffic
+    target, traffic = comparison.target, comparison.data.traffic
     header = ["method", "final loss", *(f"{kind} bytes" for kind in traffic)]
     rows: list[Row] = [
         [
@@ -185,7 +185,7 @@ def build_headline_table(comparison: Comparison) -> Table:
         title = f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.goal}"
         alone = comparison.one_site
         reference: Row = []
-        for at, place in enumerate(comparison.panel_networks):
+        for at, place in enumerate(comparison.data.panel_networks):
             header.append("time" if place == OWN_NETWORK else place)
             logs = [[one[at] for one in comparison.log_times[method.label].values()] for method in comparison.shown]
             unit = choose_common_unit(logs, TIME_SCALES)
@@ -193,7 +193,8 @@ def build_headline_table(comparison: Comparison) -> Table:
                 reached, count = sum(map(math.isfinite, by_seed)), len(by_seed)
                 mean = to_target_cell(method, [sum(by_seed) / count], unit)
                 if not reached and method.label in misses:
-                    least = misses[method.label].seconds[[name for name, _ in comparison.timed_networks].index(place)]
+                    names = [name for name, _ in comparison.data.timed_networks]
+                    least = misses[method.label].seconds[names.index(place)]
                     mean = Cell(f">{geomean_cell(mean_interval([math.log(least)]), unit).text}", exported=mean.text)
                 row.append(Cell(f"{reached}/{count} seeds") if 0 < reached < count else mean)
             reference += [geomean_cell(mean_interval([math.log(alone.seconds)]), unit)] if alone else []
@@ -205,9 +206,9 @@ def build_headline_table(comparison: Comparison) -> Table:
     note = BYTES_NOTE if "slow-link" in traffic else "Bytes are summed over all workers."
     if comparison.lacks_losses:
         title, note = "Bytes and simulated time per step", f"{note} {STEP_NOTE}" if comparison.has_scripts else note
-        for place in comparison.panel_networks:
+        for place in comparison.data.panel_networks:
             header.append("time" if place == OWN_NETWORK else place)
-            for row, seconds in zip(rows, comparison.step_seconds[place].values(), strict=True):
+            for row, seconds in zip(rows, comparison.data.step_seconds[place].values(), strict=True):
                 row.append(Cell(seconds_text(seconds), seconds))
         return Table("headline", title, header, rows, note).select_columns({*header} - {"final loss"})
     runs = {method.label: method.runs for method in comparison.shown}
@@ -234,9 +235,9 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
 
 def _describe_steps(comparison: Comparison) -> str:
     """State the shortest step time at the lowest and the highest bandwidth, and which methods have it."""
-    networks, by_leaders = [*comparison.step_seconds], dict[str, list[str]]()
+    networks, by_leaders = [*comparison.data.step_seconds], dict[str, list[str]]()
     for place, at in {networks[0]: 0, networks[-1]: -1}.items():
-        least = min(comparison.step_seconds[place].values())
+        least = min(comparison.data.step_seconds[place].values())
         who = _name_methods(comparison, find_leaders(comparison, at))
         by_leaders.setdefault(who, []).append(seconds_text(least) + _describe_network(place))
     if len(comparison.shown) == 1:
@@ -251,7 +252,7 @@ def _describe_times(comparison: Comparison) -> str:
         return f"There is no target loss, because {target.rule}"
     if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
-    goal, networks = target.goal, [name for name, _ in comparison.timed_networks]
+    goal, networks = target.goal, [name for name, _ in comparison.data.timed_networks]
     logs, means, reaching = comparison.network_log_times, comparison.mean_log_times, comparison.reaching
     every_seed = " with every seed" if comparison.seeds > 1 else ""
     if not reaching:
@@ -286,12 +287,12 @@ def _format_log_time(log_seconds: float) -> str:
 
 
 def _describe_losses(comparison: Comparison) -> str:
-    verdict, loss = comparison.final_loss_verdict, f"final {comparison.final_kind} loss"
+    verdict, loss = comparison.data.final_loss_verdict, f"final {comparison.final_kind} loss"
     if verdict is None:
         return (
             "Training diverged" if any(run.diverged for run in comparison.shown_runs) else "No final loss was recorded"
         )
-    cells = {label: mean_cell(mean_interval([*one.values()])) for label, one in comparison.final_losses.items()}
+    cells = {label: mean_cell(mean_interval([*one.values()])) for label, one in comparison.data.final_losses.items()}
     value = cells[verdict.leader].text
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
@@ -307,7 +308,7 @@ def _describe_losses(comparison: Comparison) -> str:
 
 
 def _describe_bytes(comparison: Comparison) -> str:
-    used = [(kind, sizes) for kind, sizes in comparison.traffic.items() if any(sizes.values())]
+    used = [(kind, sizes) for kind, sizes in comparison.data.traffic.items() if any(sizes.values())]
     if not used:
         return "no bytes are sent"
     kind, sizes = used[0]

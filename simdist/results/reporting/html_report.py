@@ -215,7 +215,8 @@ def build_exported_tables(comparison: Comparison, used: UtilizationTable | None 
 
 def shorten_table(table: Table, comparison: Comparison) -> Table:
     """Drop all but three of a table's bandwidth columns, so that it fits on a line."""
-    return table.select_columns({*table.header} - ({*comparison.networks} - {*comparison.panel_networks}))
+    omitted = {name for name, _ in comparison.data.timed_networks} - {*comparison.data.panel_networks}
+    return table.select_columns({*table.header} - omitted)
 
 
 def build_report_data(comparison: Comparison, used: UtilizationTable | None = None) -> dict[str, Any]:
@@ -226,7 +227,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
-        "unequal_conditions": export_by_rung(comparison, lambda own: [one.to_dict() for one in own.differences]),
+        "unequal_conditions": export_by_rung(comparison, lambda own: [one.to_dict() for one in own.data.differences]),
         "fastest": export_by_rung(comparison, _export_ranges),
         **({"rungs": {rung.label: build_report_data(own) for rung, own in rungs.items()}} if rungs else {}),
         "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],

@@ -24,7 +24,8 @@ def baseline_table(comparison: Comparison) -> Table:
     if baseline is None or not others or baseline.lacks_loss(target.kind):
         return Table("baseline", "Against the baseline", ["method"], [])
     title = f"Against {baseline.label}: difference in final loss"
-    header, networks = ["method", "final loss"], comparison.networks
+    header = ["method", "final loss"]
+    networks = dict(comparison.data.timed_networks)
     times: dict[str, dict[int, Any]] = {}
     if target.exists:
         title += f", and speedup to {target.quantity} {target.text}"
@@ -33,8 +34,8 @@ def baseline_table(comparison: Comparison) -> Table:
         times = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
     rows: list[Row] = []
     for method in others:
-        row: Row = [method.label, _loss_cell(comparison.final_losses, method.label, baseline.label)]
-        rows.append([*row, *(_speedup_cells(times, comparison.final_losses, method, baseline) if times else [])])
+        row: Row = [method.label, _loss_cell(comparison.data.final_losses, method.label, baseline.label)]
+        rows.append([*row, *(_speedup_cells(times, comparison.data.final_losses, method, baseline) if times else [])])
     note = "* Significant at the 95% level, paired by seed." if comparison.seeds > 1 else ""
     return Table("baseline", title, header, rows, note, target=target.goal if times else "")
 

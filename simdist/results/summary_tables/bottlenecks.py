@@ -19,7 +19,7 @@ def build_bottleneck_table(comparison: Comparison) -> Table:
 
 def describe_bottlenecks(comparison: Comparison) -> list[str]:
     """Return the bottleneck of the fastest method, on all its sites, at the lowest and the highest bandwidth."""
-    networks = [name for name, _ in comparison.timed_networks]
+    networks = [name for name, _ in comparison.data.timed_networks]
     sentences = []
     for name, at in {networks[0]: 0, networks[-1]: -1}.items():
         labels = [label for label in find_leaders(comparison, at) if label in comparison.bottlenecks]

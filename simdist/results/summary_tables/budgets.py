@@ -19,7 +19,7 @@ from simdist.results.summary_tables.base import Cell, Table, mean_cell, seconds_
 
 def build_budget_table(comparison: Comparison) -> Table:
     """Tabulate the final loss and simulated time of each method at each budget; empty without budgets."""
-    kind, networks = comparison.target.kind, comparison.networks
+    kind, networks = comparison.target.kind, dict(comparison.data.timed_networks)
     rows: list[list[Cell | str]] = []
     for method in comparison.budgeted:
         for runs in zip(*(run.budgets for run in method.runs), strict=True):
@@ -38,7 +38,7 @@ def build_loss_in_time_table(comparison: Comparison, *, brief: bool = False) -> 
         brief: whether to cover only the networks of the figure, and name them in the column of the time limit.
     """
     kind, methods, alone = comparison.target.kind, comparison.budgeted, comparison.budgeted_alone
-    networks = comparison.panel_networks if brief else comparison.networks
+    networks = comparison.data.panel_networks if brief else dict(comparison.data.timed_networks)
     rows: list[list[Cell | str]] = []
     for name, tables in networks.items():
         columns = [*((method, tables) for method in methods), *alone.values()]

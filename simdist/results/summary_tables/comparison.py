@@ -13,11 +13,12 @@ from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.grouping import format_hyperparameters
 from simdist.results.compare.labels import join_labels, quote_label, rate_label
-from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss
+from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss, sent_per_worker
 from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
+from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.io.tuning_file import TuningRecord
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
@@ -61,7 +62,7 @@ def winners_table(comparison: Comparison) -> Table:
             verdict.leader,
             value,
             _lead_cell(verdict, value, better),
-            _describe_significance(verdict, comparison.well_tuned),
+            _describe_significance(verdict, comparison.data.well_tuned),
         ]
         for question, verdict, value, better in _criteria(comparison)
         if len(comparison.shown) > 1 or verdict.runner_up
@@ -76,8 +77,8 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
 
     The word, such as "faster", describes a lead that is a ratio; it is empty if the lead is a difference.
     """
-    if verdict := comparison.final_loss_verdict:
-        losses = comparison.final_losses[verdict.leader]
+    if verdict := comparison.data.final_loss_verdict:
+        losses = comparison.data.final_losses[verdict.leader]
         kind = comparison.final_kind
         criterion = Cell(f"lowest final {kind} loss", exported=f"least {kind} loss at the end")
         yield criterion, verdict, mean_cell(mean_interval([*losses.values()])), ""
@@ -85,7 +86,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
         return
     for target in filter(None, [comparison.target, comparison.low_target]):
         times, ranking = comparison.rank_choices(target)
-        for at, place in enumerate(comparison.panel_networks):
+        for at, place in enumerate(comparison.data.panel_networks):
             if verdict := ranking.at(at):
                 logs = [one[at] for one in times[verdict.leader].values()]
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
@@ -93,9 +94,10 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
                 yield f"first to {_goal(target)}, {where}", verdict, value, "faster"
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
-    counts = [(total, comparison.log_bytes)]
-    if comparison.uses_slow_links:
-        counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), comparison.log_slow_link_bytes))
+    counts = [(total, comparison.measure_log_bytes(lambda run: sent_per_worker(run.steps)))]
+    if comparison.data.uses_slow_links:
+        slow = comparison.measure_log_bytes(accumulate_slow_link_bytes)
+        counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), slow))
     for criterion, sent in counts:
         # zero bytes have no logarithm, and ranking them would read as never reaching the target
         if silent := [label for label, by_seed in sent.items() if max(by_seed.values()) == -math.inf]:
@@ -103,7 +105,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
             lead = Interval(0.0 if silent[1:] else math.inf, math.nan, len(sent[silent[0]]))
             verdict = Verdict(silent[0], [*silent, *others, ""][1], lead, tuple(silent[1:]), others)
             yield criterion, verdict, Cell(size_text(0), 0.0), "fewer"
-        elif verdict := rank_methods(sent, comparison.final_losses).at():
+        elif verdict := rank_methods(sent, comparison.data.final_losses).at():
             value = geomean_cell(mean_interval([*sent[verdict.leader].values()]), SIZE_SCALES)
             yield criterion, verdict, value, "fewer"
 
@@ -148,17 +150,19 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
 
 def method_table(comparison: Comparison) -> Table:
     """Return a table with a row for each plotted method: final losses, bytes, and times to the target loss."""
-    target, places = comparison.target, list(comparison.panel_networks)
+    target, places = comparison.target, list(comparison.data.panel_networks)
     tuned = any(len(method.settings) > 1 for method in comparison.shown)
     # if the target uses a different kind of loss than the final values, add a column for that kind
     curves = target.kind != comparison.final_kind
     header = ["method", *(["setting"] if tuned else []), "seeds", f"final {comparison.final_kind} loss"]
     header += [f"final {target.kind} loss ({describe_smoothing(comparison.shown_runs)})"] if curves else []
-    header += [*(f"{kind} bytes per step" for kind in comparison.traffic), "sent per worker and step"]
+    header += [*(f"{kind} bytes per step" for kind in comparison.data.traffic), "sent per worker and step"]
     if target.exists:
         header += [f"time to {target.text}, {place}" for place in places]
-        header += [f"slow-link bytes to {target.text}"] if comparison.uses_slow_links else []
+        header += [f"slow-link bytes to {target.text}"] if comparison.data.uses_slow_links else []
         header += [f"sent per worker to {target.text}"]
+        columns = [accumulate_slow_link_bytes] if comparison.data.uses_slow_links else []
+        log_bytes = [comparison.measure_log_bytes(one) for one in (*columns, lambda run: sent_per_worker(run.steps))]
         times = comparison.log_times.values()
         units = [
             choose_common_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIME_SCALES)
@@ -171,17 +175,13 @@ def method_table(comparison: Comparison) -> Table:
         row.append(mean_cell(mean_interval([*best.losses.values()])))
         if curves:
             row.append(mean_cell(mean_interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
-        row += [Cell(size_text(sizes[method.label]), sizes[method.label]) for sizes in comparison.traffic.values()]
+        row += [Cell(size_text(sizes[method.label]), sizes[method.label]) for sizes in comparison.data.traffic.values()]
         sent = method.mean("sent_bytes_per_worker_per_step").mean
         row.append(Cell(size_text(sent), sent))
         if target.exists:
             logs = comparison.log_times[method.label].values()
             row += [to_target_cell(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
-            if comparison.uses_slow_links:
-                row.append(
-                    to_target_cell(method, [*comparison.log_slow_link_bytes[method.label].values()], SIZE_SCALES)
-                )
-            row.append(to_target_cell(method, [*comparison.log_bytes[method.label].values()], SIZE_SCALES))
+            row += [to_target_cell(method, [*one[method.label].values()], SIZE_SCALES) for one in log_bytes]
         rows.append(row)
     return add_epsilon_column(Table("methods", "Methods", header, rows), [method.runs for method in comparison.shown])
 
@@ -246,7 +246,7 @@ def time_tables(comparison: Comparison) -> list[Table]:
 
 def step_time_table(comparison: Comparison) -> Table:
     """Return a table of the time per step by method and network; empty unless a launched script is among the runs."""
-    times = comparison.step_seconds if comparison.has_scripts else {}
+    times = comparison.data.step_seconds if comparison.has_scripts else {}
     rows: list[Row] = [
         [method.label, *(Cell(seconds_text(one[method.label]), one[method.label]) for one in times.values())]
         for method in (comparison.shown if times else ())

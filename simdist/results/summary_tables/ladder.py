@@ -23,7 +23,7 @@ def build_ladder_table(comparison: Comparison) -> Table:
     rows: list[list[Cell | str]] = []
     sources = set()
     for rung, multipliers in measure_rung_multipliers(comparison).items():
-        for label, losses in comparison.rungs[rung].final_losses.items():
+        for label, losses in comparison.rungs[rung].data.final_losses.items():
             size = Cell(f"{rung.parameters:,}", rung.parameters)
             rows.append([rung.label, size, label, mean_cell(mean_interval([*losses.values()]))])
             rows[-1] += _format_multiplier(multipliers.get(label))
@@ -47,8 +47,8 @@ def _format_multiplier(multiplier: TokenMultiplier | None) -> list[Cell]:
 
 def describe_order(comparison: Comparison) -> str:
     """Say whether the methods that all rungs have finish in the same order on each of them."""
-    losses = {rung.label: own.final_losses for rung, own in comparison.rungs.items()}
-    shared = [label for label in comparison.final_losses if all(label in own for own in losses.values())]
+    losses = {rung.label: own.data.final_losses for rung, own in comparison.rungs.items()}
+    shared = [label for label in comparison.data.final_losses if all(label in own for own in losses.values())]
     orders: dict[str, list[str]] = {}
     for rung, own in losses.items():
         means = {label: fmean(own[label].values()) for label in shared}

@@ -26,16 +26,16 @@ def paper_table(comparison: Comparison) -> str:
     seeds = comparison.seeds
     reference = comparison.one_site
     labels = [*comparison.first_runs, *comparison.one_site_curve]
-    sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
+    sent = [size for sizes in comparison.data.traffic.values() for size in sizes.values()]
     [(scale, unit)] = choose_common_unit([[math.log(size)] for size in sent if size > 0], SIZE_SCALES)
     losses = [mean_cell(mean_interval([*method.settings[0].losses.values()])).text for method in shown]
     # per column: two-line heading, cell texts, and ranking
     columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
         (("", "method"), labels, None),
-        (("final", "loss"), losses, comparison.final_loss_verdict),
+        (("final", "loss"), losses, comparison.data.final_loss_verdict),
         *(
             ((kind, unit), [format_short(size / scale) for size in sizes.values()], None)
-            for kind, sizes in comparison.traffic.items()
+            for kind, sizes in comparison.data.traffic.items()
         ),
     ]
     caption = f"Final {comparison.final_kind} loss, {unit} sent per step by all workers"
@@ -46,18 +46,18 @@ def paper_table(comparison: Comparison) -> str:
         by_label, ranking = comparison.rank_choices(target)
         logs = [[*by_label[label].values()] for label in labels]
         [(scale, unit)] = choose_common_unit([column for one in logs for column in zip(*one, strict=True)], TIME_SCALES)
-        for at, place in enumerate(comparison.panel_networks):
+        for at, place in enumerate(comparison.data.panel_networks):
             means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
             columns.append(((f"{unit} to {target.quantity} {target.text} at", place), texts, ranking.at(at)))
         caption += f", and simulated time to {target.goal}"
     elif comparison.lacks_losses:
         del columns[1]
-        times = [comparison.step_seconds[place] for place in comparison.panel_networks]
+        times = [comparison.data.step_seconds[place] for place in comparison.data.panel_networks]
         logs_per_step = [[math.log(seconds)] for one in times for seconds in one.values() if seconds > 0]
         first_time, caption = len(columns), f"{unit} sent per step by all workers, and simulated time per step"
         [(scale, unit)] = choose_common_unit(logs_per_step, TIME_SCALES)
-        for place, one in zip(comparison.panel_networks, times, strict=True):
+        for place, one in zip(comparison.data.panel_networks, times, strict=True):
             columns.append(((f"{unit} per step at", place), [format_short(x / scale) for x in one.values()], None))
     caption += f" ({'; '.join(filter(None, [comparison.origin, summarize_assumptions(comparison)]))})"
     if seeds > 1:

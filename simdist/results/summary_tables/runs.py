@@ -18,7 +18,7 @@ SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
 
 def run_table(comparison: Comparison) -> Table:
     """Return a table with one row per run; simulated times are given only for the runs drawn in figures."""
-    target, places = comparison.target, comparison.panel_networks
+    target, places = comparison.target, comparison.data.panel_networks
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",
               "slow-link bytes per step", "total bytes per step",
               "sent per worker and step", "sent in total", "computing per step, own network", "hidden traffic",
@@ -49,7 +49,7 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
         _cell(computing, seconds_text, ", excluding compression" if run.compresses_free else ""),
         *(_cell(value, seconds_text) for value in traffic),
     ]
-    tables = [place.get(run) for place in comparison.panel_networks.values()]
+    tables = [place.get(run) for place in comparison.data.panel_networks.values()]
     row += [_cell(one["simulated_seconds"][-1] if one else None, seconds_text, so_far) for one in tables]
     if target.exists:
         never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")

@@ -9,6 +9,7 @@ import simdist
 from simdist.errors import RunError
 from simdist.results.compare.assumptions import find_subjects, flatten_assumptions
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.conditions import TIMING
 from simdist.results.figures.comparison import FIGURE_BUILDERS, write_footnote
 from simdist.results.io.run_reader import read_run
 from simdist.results.reporting.experiment_summary import describe_experiment
@@ -23,6 +24,10 @@ TEACHER = simdist.Scenario.from_dict(
     {"steps": 3, "workload": {"name": "teacher"}, "mesh": {"replicas": 2}, "optimizer": {"name": "sgd", "lr": 0.01}}
 )
 H100 = {"compute": {"device": "h100"}}
+
+
+def describe_timing(comparison):
+    return " ".join(one.describe() for one in comparison.data.differences if one.condition is TIMING)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +55,7 @@ def test_the_headline_names_a_difference_that_is_not_being_compared(write_run, t
     # Between runs of the same training, the difference is the subject.
     write_run("settings/a")
     write_run("settings/b", **other)
-    assert compare([tmp_path / "settings"]).timing_differences == ""
+    assert describe_timing(compare([tmp_path / "settings"])) == ""
 
 
 def test_stored_retimings_do_not_erase_what_is_being_compared(write_run, tmp_path):
@@ -93,7 +98,7 @@ def test_a_run_at_the_former_default_mfu_has_the_others_retimed_alike(tmp_path):
     muon = plan_run(tmp_path, "Muon", 0.025, **H100)
     comparison = build_comparison([tmp_path])
     assert "compute.mfu=0.4" in state_conclusion(comparison).splitlines()[0]
-    assert comparison.timing_differences == ""
+    assert describe_timing(comparison) == ""
     with pytest.warns(UserWarning, match="compute.mfu"):
         frame = simdist.load(tmp_path).time_to_target()
     loss = comparison.target.loss
@@ -112,7 +117,7 @@ def test_a_chosen_or_compared_mfu_is_kept(tmp_path, mfu, optimizer, is_named):
     plan_run(tmp_path / "b", optimizer, **H100)
     comparison = build_comparison([tmp_path])
     assert not any(run.changes for run in comparison.runs)
-    assert ("compute.mfu" in comparison.timing_differences) == is_named
+    assert ("compute.mfu" in describe_timing(comparison)) == is_named
 
 
 def test_a_recording_without_operators_keeps_its_mfu_under_any_software(write_run):
@@ -128,7 +133,7 @@ def test_a_diverged_run_does_not_undo_a_request(tmp_path):
     grid = {"network.latency": ["2ms"], "network.bandwidth": [*RATES]}
     simdist.retime(tmp_path / "fine", grid)
     comparison = build_comparison([tmp_path], retime=grid)
-    assert (comparison.timings.common, comparison.timing_differences) == (RATES, "")
+    assert (comparison.timings.common, describe_timing(comparison)) == (RATES, "")
     first_steps = {steps["simulated_seconds"][0] for steps in comparison.timings.at_bandwidth(1e7).values()}
     assert (len(comparison.shown), len(first_steps)) == (2, 1)
 

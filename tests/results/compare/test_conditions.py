@@ -135,9 +135,9 @@ def test_more_replicas_are_named_by_the_tokens_that_they_saw(tmp_path):
         scenario = simdist.Scenario.from_dict({**base, "mesh": {"replicas": replicas}, "accumulate": accumulate})
         runs[name] = simdist.run(scenario, tmp_path / name, settings={"label": name}, progress=False)
     assert runs["two"].summary["parameters"] == sum(tensor.numel() for tensor in runs["two"].parameters.values())
-    assert compare([tmp_path / "four", tmp_path / "equal"]).differences == []
+    assert compare([tmp_path / "four", tmp_path / "equal"]).data.differences == []
     for is_recorded in (True, False):
-        batch, tokens = compare([tmp_path / "two", tmp_path / "four"]).differences
+        batch, tokens = compare([tmp_path / "two", tmp_path / "four"]).data.differences
         assert [*batch.values.values()] == [{"two": "8", "four": "16"}]
         assert [*tokens.values.values()] == [{"two": "16", "four": "32"}]
         if is_recorded:  # earlier releases stored no batch
@@ -160,7 +160,7 @@ def test_more_replicas_are_named_by_the_tokens_that_they_saw(tmp_path):
 def test_a_stored_difference_counts_only_where_it_has_an_effect(write_run, tmp_path, first, second, quantity):
     write_run("a", **first)
     write_run("b", optimizer="muon", **second)
-    found = [name for difference in compare([tmp_path]).differences for name in difference.values]
+    found = [name for difference in compare([tmp_path]).data.differences for name in difference.values]
     assert found == ([quantity] if quantity else [])
 
 
@@ -169,7 +169,7 @@ def test_an_optimum_at_the_edge_of_one_grid_is_named(write_run, tmp_path, best, 
     for lr in (0.01, 0.02, 0.04):
         write_run(f"a{lr}", floor=1.0 + (lr != 0.02), settings={"optimizer.lr": lr})
         write_run(f"b{lr}", optimizer="muon", floor=1.0 + (lr != best), settings={"optimizer.lr": lr})
-    found = [difference.values["tuning"]["Muon"] for difference in compare([tmp_path]).differences]
+    found = [difference.values["tuning"]["Muon"] for difference in compare([tmp_path]).data.differences]
     assert found == ([expected] if expected else [])
 
 
@@ -181,16 +181,16 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
     plan_run(tmp_path, "DiLoCo", optimizer="AdamW", schedule={"name": "diloco", "every": 2}, **LONG_LINK)
 
     def measure_rates(comparison):
-        *_, seconds = comparison.step_seconds.values()
-        return [comparison.traffic["slow-link"][label] / seconds[label] for label in ("AdamW", "DiLoCo")]
+        *_, seconds = comparison.data.step_seconds.values()
+        return [comparison.data.traffic["slow-link"][label] / seconds[label] for label in ("AdamW", "DiLoCo")]
 
     aligned = build_comparison([tmp_path])
     buckets, outer = measure_rates(aligned)
     assert outer == pytest.approx(buckets, rel=0.02)
-    assert (aligned.differences, "network.parallel_connections" in aligned.alignment) == ([], True)
+    assert (aligned.data.differences, "network.parallel_connections" in aligned.alignment) == ([], True)
     kept = build_comparison([tmp_path], given=["network.window"])
     buckets, outer = measure_rates(kept)
-    [difference] = kept.differences
+    [difference] = kept.data.differences
     connections = difference.values["connections per worker"]
     assert float(connections["AdamW"]) / float(connections["DiLoCo"]) == pytest.approx(buckets / outer, rel=0.05)
     assert buckets > 2 * outer

@@ -97,7 +97,7 @@ def test_slow_link_bytes_belong_to_the_network_of_the_times(write_run):
         set_slow_bytes(network.parent, 1e6)
     comparison = compare([run])
     assert describe_experiment(comparison)["Network"].startswith("two_level")
-    assert comparison.traffic["slow-link"] == {"AdamW": 1e6}
+    assert comparison.data.traffic["slow-link"] == {"AdamW": 1e6}
 
 
 @pytest.mark.parametrize(("sent", "lead"), [(1e6, "tied with"), (1.002e6, "within 0.5%"), (1.01e6, "1.01× faster")])

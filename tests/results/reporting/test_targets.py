@@ -50,6 +50,8 @@ def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case
 
     stops = [*comparison.vary_target(choose_target_stops(comparison))]
     assert 15 < len(stops) <= MAX_GRID_STOPS + 4
+    [shared] = {stop.data for stop in stops if stop is not comparison}
+    assert len(replace(stops[0], shown=comparison.shown[:1]).data.final_losses) == 1 < len(shared.final_losses)
     assert (np.diff([float(stop.target.text) for stop in stops]) > 0).all()
     fixed, winners = {*comparison.cautions} - {*comparison.target_cautions}, set()
     for stop, data in zip(stops, build_target_data(stops)["stops"], strict=True):
@@ -60,7 +62,7 @@ def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case
         assert state_conclusion(stop) == state_conclusion(fresh)
         assert build_headline_table(stop).csv() == build_headline_table(fresh).csv()
         assert fixed | {*stop.target_cautions} == {*fresh.cautions}
-        for at, (winner, tables) in enumerate(zip(data["winners"], fresh.networks.values(), strict=True)):
+        for at, (winner, (_, tables)) in enumerate(zip(data["winners"], fresh.data.timed_networks, strict=True)):
             assert winner == state_winner(fresh, at)
             assert find_fastest(fresh, tables) in winner[0].split(" and ")
             winners.add(winner[0])
