@@ -85,11 +85,27 @@ SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", hel
 NETWORK = Annotated[Path | None, typer.Option("--network", metavar="FILE", help="Settings from `simdist calibrate`.")]
 MEASURED = Annotated[
     str | None,
-    typer.Option("--measured", metavar="SPEED", help="Your speed, as 9000tokens/s; also --measured-on K=V."),
+    typer.Option("--measured", metavar="SPEED", help="Scale compute to your measured speed, such as 9000tokens/s."),
 ]
 MEASURED_ON = Annotated[
     list[str] | None,
-    typer.Option("--measured-on", metavar="KEY=VALUE", hidden=True),
+    typer.Option("--measured-on", metavar="KEY=VALUE", help="A setting that differed in that measurement; repeatable."),
+]
+LOSSES = Annotated[
+    str | None, typer.Option("--losses", metavar="FILE", help="A measured loss curve to join with the times.")
+]
+LOSS_RUN = Annotated[str | None, typer.Option("--loss-run", metavar="NAME", help="The run, if the file has several.")]
+LOSS_COLUMN = Annotated[
+    str | None, typer.Option("--loss-column", metavar="NAME", help="The column of the loss to compare.")
+]
+TRAIN_LOSS_COLUMN = Annotated[
+    str | None, typer.Option("--train-loss-column", metavar="NAME", help="The column of the training loss.")
+]
+STEP_COLUMN = Annotated[
+    str | None, typer.Option("--step-column", metavar="NAME", help="The column of optimizer steps.")
+]
+TOKEN_COLUMN = Annotated[
+    str | None, typer.Option("--token-column", metavar="NAME", help="The column of tokens trained on.")
 ]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Train at each of these values; repeatable.")
@@ -98,8 +114,6 @@ RETIME = Annotated[
     list[str] | None,
     typer.Option("--retime", metavar="KEY=V1,V2,...", help="Retime at these values, without training again."),
 ]
-#: The released spelling of ``--retime`` in the commands that do not train at each value.
-RETIME_OVER = Annotated[list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", hidden=True)]
 SITES = Annotated[int | None, typer.Option("--sites", metavar="N", help="Divide the workers among N sites.")]
 GPUS_PER_SITE = Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)]
 SITE = Annotated[

@@ -19,6 +19,8 @@ __all__ = ["call"]  # a fixture
 
 #: lines of a help text, and columns; so it stands in a window without scrolling
 SCREEN = (32, 80)
+#: commands with too many options for that many lines
+GROUPED = ("launch", "plan")
 GROUP: Any = get_command(app)
 SMALL = "name: small\nsteps: 6\nworkload: teacher\noptimizer: {name: adamw, lr: 0.01}\nmesh: {shards: 2}\n"
 
@@ -41,11 +43,21 @@ def test_help_fits_a_screen_and_shows_an_example(
     words = [] if command is None else [command]
     status, printed, _ = call(*words, "-h")
     assert (status, printed) == call(*words, "--help")[:2]
-    assert len(printed.splitlines()) <= SCREEN[0]
+    assert command in GROUPED or len(printed.splitlines()) <= SCREEN[0]
     assert max(map(len, printed.splitlines())) <= SCREEN[1]
     example = printed.partition("Example")[2].splitlines()[1].split()
     assert example[0] == "simdist"
     assert command is None or example[1] == command
+
+
+@pytest.mark.parametrize("command", GROUPED)
+def test_grouped_help_gives_every_option_its_own_entry(call: Call, command: str) -> None:
+    printed = call(command, "--help")[1]
+    entries = re.findall(r"^  (?:-\w, )?(--[\w-]+)", printed, re.MULTILINE)
+    options = [one for one in GROUP.commands[command].params if one.param_type_name == "option"]
+    current = [one for one in options if not getattr(one, "deprecated", False)]
+    assert [one.opts[0] for one in current if entries.count(one.opts[0]) != 1 or not one.help] == []
+    assert "\nCluster:\n  --sites N" in printed
 
 
 def test_summaries_are_whole_in_the_list_of_commands(call: Call, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import typer
 
+from simdist.commands.declarations.grouped_help import GroupedCommand
 from simdist.commands.options import (
     CLUSTER,
     GPUS_PER_SITE,
     JSON,
     LINK,
+    LOSS_COLUMN,
+    LOSS_RUN,
+    LOSSES,
     MEASURED,
     MEASURED_ON,
     NETWORK,
@@ -21,6 +25,9 @@ from simdist.commands.options import (
     SET,
     SITE,
     SITES,
+    STEP_COLUMN,
+    TOKEN_COLUMN,
+    TRAIN_LOSS_COLUMN,
     TRUST,
     VERBOSE,
     collect_overrides,
@@ -68,35 +75,57 @@ def retime(
         return retime_command(place.local_folder, changes, over, out, place.display, placement)
 
 
-@app.command(epilog=example("simdist plan llama3.2-1b --sites 2 --link 1Gbit/s,30ms --compare"))
+class _PlanCommand(GroupedCommand):
+    groups: ClassVar = {
+        "Model and training": "--model --tokens --set --over --best-layout",
+        "Cluster": "--sites --gpus-per-site --site --cluster --link --network",
+        "Measured speed": "--measured --measured-on",
+        "Ranking of methods": "--compare --utilization --multiplier --study",
+        "Loss curve": "--losses --loss-run --loss-column --train-loss-column --step-column --token-column "
+        "--loss-pattern",
+        "Output": "--out --engine --verbose --json",
+    }
+
+
+@app.command(cls=_PlanCommand, epilog=example("simdist plan llama3.2-1b --sites 2 --link 1Gbit/s,30ms --compare"))
 @handle_output
 def plan(
     model: Annotated[
         str,
-        typer.Argument(metavar="MODEL", help="Preset, HF model, FILE.py:FN, scenario [--model X]."),
+        typer.Argument(metavar="MODEL", help="A preset, Hugging Face model, FILE.py:FUNCTION or scenario."),
     ],
-    other_model: Annotated[str | None, typer.Option("--model", metavar="NAME", hidden=True)] = None,
-    sites: Annotated[
-        int | None, typer.Option("--sites", metavar="N", help="One replica each, on --gpus-per-site N (8) GPUs.")
+    other_model: Annotated[
+        str | None, typer.Option("--model", metavar="NAME", help="If MODEL is a scenario, plan it on this model.")
     ] = None,
-    gpus_per_site: GPUS_PER_SITE = None,
+    sites: Annotated[
+        int | None, typer.Option("--sites", metavar="N", help="Number of equal sites, one replica each.")
+    ] = None,
+    gpus_per_site: Annotated[
+        int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs at each site; 8 by default.")
+    ] = None,
     site: SITE = None,
     cluster: CLUSTER = None,
     link: LINK = None,
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
-    compare: Annotated[
-        bool, typer.Option("--compare", help="Rank methods; --utilization X sets their target (0.8).")
-    ] = False,
-    multiplier: Annotated[list[str] | None, typer.Option("--multiplier", metavar="STUDY|NAME=X", hidden=True)] = None,
+    compare: Annotated[bool, typer.Option("--compare", help="Rank the methods that apply.")] = False,
+    multiplier: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--multiplier",
+            metavar="STUDY|NAME=X",
+            help="The tokens that methods need relative to the baseline, from a study or as Muon=0.8; repeatable.",
+        ),
+    ] = None,
     best_layout: Annotated[
         bool, typer.Option("--best-layout", help="Search for the fastest layout that fits.")
     ] = False,
-    utilization: Annotated[float | None, typer.Option("--utilization", metavar="X", hidden=True)] = None,
+    utilization: Annotated[
+        float | None, typer.Option("--utilization", metavar="X", help="Target compute utilization; 0.8 by default.")
+    ] = None,
     study: Annotated[
-        Path | None,
-        typer.Option("--study", metavar="FILE", help="Write a small study; also --multiplier STUDY|NAME=X."),
+        Path | None, typer.Option("--study", metavar="FILE", help="Write a small study of the methods' convergence.")
     ] = None,
     over: Annotated[
         list[str] | None,
@@ -111,20 +140,14 @@ def plan(
     verbose: VERBOSE = False,
     as_json: JSON = False,
     trust: TRUST = False,
-    losses: Annotated[
-        str | None, typer.Option("--losses", metavar="FILE", help="Measured loss curve; --loss-run NAME selects a run.")
-    ] = None,
-    loss_run: Annotated[str | None, typer.Option("--loss-run", metavar="NAME", hidden=True)] = None,
-    loss_column: Annotated[
-        str | None,
-        typer.Option("--loss-column", metavar="NAME", help="Its loss; likewise --step-column and --token-column."),
-    ] = None,
-    # The error for a file that needs one of the next three options names it.
-    train_loss_column: Annotated[str | None, typer.Option("--train-loss-column", metavar="NAME", hidden=True)] = None,
-    step_column: Annotated[str | None, typer.Option("--step-column", metavar="NAME", hidden=True)] = None,
-    token_column: Annotated[str | None, typer.Option("--token-column", metavar="NAME", hidden=True)] = None,
+    losses: LOSSES = None,
+    loss_run: LOSS_RUN = None,
+    loss_column: LOSS_COLUMN = None,
+    train_loss_column: TRAIN_LOSS_COLUMN = None,
+    step_column: STEP_COLUMN = None,
+    token_column: TOKEN_COLUMN = None,
     loss_pattern: Annotated[
-        str | None, typer.Option("--loss-pattern", metavar="REGEX", help="Step and loss in a text log.")
+        str | None, typer.Option("--loss-pattern", metavar="REGEX", help="Finds the step and the loss in a text log.")
     ] = None,
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
@@ -219,7 +242,7 @@ def report(
     tokens: Annotated[str | None, typer.Option("--tokens", hidden=True)] = None,
     network: Annotated[Path | None, typer.Option("--network", hidden=True)] = None,
     measured: Annotated[str | None, typer.Option("--measured", hidden=True)] = None,
-    measured_on: MEASURED_ON = None,
+    measured_on: Annotated[list[str] | None, typer.Option("--measured-on", hidden=True)] = None,
     trust: Annotated[bool, typer.Option("--trust", hidden=True)] = False,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.

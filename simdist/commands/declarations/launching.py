@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import typer
 
+from simdist.commands.declarations.grouped_help import GroupedCommand
 from simdist.commands.declarations.torchrun_options import (
     PER_DEVICE,
     Program,
@@ -17,8 +17,13 @@ from simdist.commands.declarations.torchrun_options import (
     parse_ranks_per_node,
 )
 from simdist.commands.options import (
+    CLUSTER,
     ENGINE,
     JSON,
+    LINK,
+    LOSS_COLUMN,
+    LOSS_RUN,
+    LOSSES,
     MEASURED,
     MEASURED_ON,
     NETWORK,
@@ -26,8 +31,11 @@ from simdist.commands.options import (
     QUIET,
     RAY,
     RETIME,
-    RETIME_OVER,
     SET,
+    SITE,
+    STEP_COLUMN,
+    TOKEN_COLUMN,
+    TRAIN_LOSS_COLUMN,
     collect_overrides,
     example,
     prepend_network,
@@ -39,8 +47,20 @@ from simdist.machine.terminal import print_notice
 app = typer.Typer()
 
 
+class _LaunchCommand(TorchrunCommand, GroupedCommand):
+    groups: ClassVar = {
+        "Ranks and nodes": "--workers --nnodes --nproc-per-node --standalone",
+        "Script": "--module --no-python --shapes-only --max-steps",
+        "Cluster": "--sites --gpus-per-site --site --cluster --link --network",
+        "Simulation": "--set --wire --retime --over --engine --ray-address",
+        "Measured speed": "--measured --measured-on",
+        "Losses": "--loss-pattern --losses --loss-run --loss-column --train-loss-column --step-column --token-column",
+        "Output": "--out --quiet --json",
+    }
+
+
 @app.command(
-    cls=TorchrunCommand,
+    cls=_LaunchCommand,
     # As with torchrun, everything after the script belongs to the script.
     context_settings={"allow_interspersed_args": False},
     epilog=example("simdist launch --nnodes 2 --nproc-per-node 4 --link 1Gbit/s train.py --lr 1"),
@@ -50,60 +70,66 @@ def launch(
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file, followed by its arguments.")],
     args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", hidden=True)] = None,
     workers: Annotated[int | None, typer.Option("--workers", min=1, metavar="N", help="Number of ranks.")] = None,
-    sites: Annotated[
-        int | None, typer.Option("--sites", metavar="N", help="Equal sites; also --gpus-per-site N.")
+    sites: Annotated[int | None, typer.Option("--sites", metavar="N", help="Number of equal sites.")] = None,
+    gpus_per_site: Annotated[
+        int | None,
+        typer.Option(
+            "--gpus-per-site", metavar="N", help="GPUs at each site; by default an equal share of the ranks, or 8."
+        ),
     ] = None,
-    gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)] = None,
-    site: Annotated[
-        list[str] | None,
-        typer.Option("--site", metavar="GPUS[,LINK]", help="A site, as 4xa100; repeatable. Or --cluster FILE."),
-    ] = None,
-    cluster: Annotated[Path | None, typer.Option("--cluster", metavar="FILE", hidden=True)] = None,
-    link: Annotated[
-        str | None, typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link, as for `simdist plan`.")
-    ] = None,
-    # torchrun's help describes the next five options.
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
     per_node: Annotated[
-        str | None, typer.Option("--nproc-per-node", "--nproc_per_node", metavar="N", hidden=True)
+        str | None,
+        typer.Option(
+            "--nproc-per-node", "--nproc_per_node", metavar="N", help="Ranks in each node, or auto for one per GPU."
+        ),
     ] = None,
-    nodes: Annotated[str | None, typer.Option("--nnodes", metavar="N", hidden=True)] = None,
-    module: Annotated[bool, typer.Option("--module", "-m", hidden=True)] = False,
-    no_python: Annotated[bool, typer.Option("--no-python", hidden=True)] = False,
-    standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
+    nodes: Annotated[
+        str | None, typer.Option("--nnodes", metavar="N", help="Number of nodes; MIN:MAX runs at MAX.")
+    ] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like python -m.")] = False,
+    no_python: Annotated[
+        bool, typer.Option("--no-python", help="SCRIPT is an executable in Python, or the command python.")
+    ] = False,
+    standalone: Annotated[bool, typer.Option("--standalone", help="Require a single node.")] = False,
     shapes_only: Annotated[bool, typer.Option("--shapes-only", help="Run without data, at any size.")] = False,
     max_steps: Annotated[
         int | None, typer.Option("--max-steps", min=1, metavar="N", help="End the script after N steps.")
     ] = None,
-    losses: Annotated[
-        str | None, typer.Option("--losses", metavar="FILE", help="Measured loss curve, as for `simdist plan`.")
-    ] = None,
-    # The error for a file that needs one of the next five options names it.
-    loss_run: Annotated[str | None, typer.Option("--loss-run", metavar="NAME", hidden=True)] = None,
-    loss_column: Annotated[str | None, typer.Option("--loss-column", metavar="NAME", hidden=True)] = None,
-    train_loss_column: Annotated[str | None, typer.Option("--train-loss-column", metavar="NAME", hidden=True)] = None,
-    step_column: Annotated[str | None, typer.Option("--step-column", metavar="NAME", hidden=True)] = None,
-    token_column: Annotated[str | None, typer.Option("--token-column", metavar="NAME", hidden=True)] = None,
+    losses: LOSSES = None,
+    loss_run: LOSS_RUN = None,
+    loss_column: LOSS_COLUMN = None,
+    train_loss_column: TRAIN_LOSS_COLUMN = None,
+    step_column: STEP_COLUMN = None,
+    token_column: TOKEN_COLUMN = None,
     wire: Annotated[
         list[str] | None,
         typer.Option("--wire", metavar="OP=CODEC", help="Lossy codec, as all_gather=int8; repeatable."),
     ] = None,
     loss_pattern: Annotated[
         str | None,
-        typer.Option("--loss-pattern", metavar="REGEX", help="Its first group finds losses in the output."),
+        typer.Option("--loss-pattern", metavar="REGEX", help="Its first group finds the loss in the script's output."),
     ] = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
     out: OUT = None,
     changes: SET = None,
     retime: RETIME = None,
-    over: RETIME_OVER = None,
+    over: Annotated[
+        list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="The same as --retime.")
+    ] = None,
     network: NETWORK = None,
     engine: ENGINE = None,
     ray_address: RAY = None,
     quiet: QUIET = False,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Run a script on a simulated network, with torchrun's options."""
+    """Run a script on a simulated network, with torchrun's options.
+
+    torchrun's options for rendezvous, restarts and logs are accepted but unused.
+    """
     from simdist.commands.launch_command import parse_wire, run_launch
     from simdist.launcher.driver.layout import SERVER_SIZE, LaunchLayout
     from simdist.runs.measured_step import parse_measured_step
