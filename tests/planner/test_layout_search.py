@@ -14,7 +14,7 @@ from simdist.planner.candidates import CANDIDATES, select_precision
 from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.layout_search import MIN_GAIN, LayoutSearch
 from simdist.planner.memory import SAFETY_MARGIN
-from simdist.planner.memory_fit import has_room
+from simdist.planner.memory_fit import PassEstimator, has_room
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.pass_layouts import bound_blocked_seconds, list_all_layouts
 from simdist.runs.sites import SiteLayout
@@ -73,6 +73,21 @@ def test_no_layout_is_faster_than_its_bound(axis):
 def test_experts_stay_in_place_if_their_weights_outweigh_the_tokens():
     scenario = build_scenario({"workload.experts": 8, "workload.active_experts": 1, "workload.context": 256})
     assert search(scenario, ["mesh.tensor"])[1].settings["mesh.experts"] == 2
+
+
+def test_a_pipeline_tries_no_micro_batch_beyond_the_first_slower_one(monkeypatch):
+    timed = []
+    plan_layout = PassEstimator.plan
+
+    def record(estimator, layout):
+        timed.append(layout.batch)
+        return plan_layout(estimator, layout)
+
+    monkeypatch.setattr(PassEstimator, "plan", record)
+    pipeline = {"mesh.shards": 1, "mesh.stages": 2, "schedule": {"name": "pipeline"}, "accumulate": 4}
+    best, _ = search(build_scenario({**pipeline, "workload.context": 4096}))
+    assert timed == [1, 2]
+    assert best.scenario.workload.batch == 1
 
 
 def test_a_method_with_more_state_gets_the_layout_of_its_own_search():

@@ -35,6 +35,13 @@ def test_a_chunked_loss_holds_one_chunk_of_the_logits_and_of_their_gradient():
     assert whole.step_seconds == quarters.step_seconds
 
 
+def test_two_chunks_fuse_the_loss_of_software_that_does_not():
+    settings = WIDE_HEAD | {"workload.batch": 16, "compute.software": "eager"}
+    halves, quarters = (plan_sites(settings | {"compute.loss_chunks": count}) for count in (2, 4))
+    logits = 16 * 1024 * 32768 * 2
+    assert halves.memory.in_use() - quarters.memory.in_use() == 2 * (logits / 2 - logits / 4)
+
+
 @pytest.mark.parametrize(("optimizer", "copies"), [("adamw", 1), ("muon", 0)])
 def test_a_fused_elementwise_optimizer_saves_one_copy_of_the_parameters(optimizer, copies):
     settings = {"optimizer": {"name": optimizer, "lr": 0.01}}

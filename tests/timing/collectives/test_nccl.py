@@ -9,6 +9,7 @@ from itertools import product
 import pytest
 
 from simdist.communication.algorithms import Plan, collectives_named
+from simdist.communication.algorithms.nccl import NcclPat
 from simdist.network import Network, RailOptimised, Star, TwoLevel, Wan
 from simdist.timing.collectives.selection import AlgorithmSelector
 
@@ -241,3 +242,13 @@ def test_one_server_of_h100_is_as_torchs_own_cost_model_has_it(op: str, monkeypa
         plan, _, seconds = priced(network, op, size, "nccl(nvls=false)")
         theirs = comm_analysis.estimate_nccl_collective_runtime_impl(size, 8, kind) / 1e3
         assert seconds(plan) == pytest.approx(theirs, rel=0.1)
+
+
+@pytest.mark.parametrize("op", ["all_gather", "reduce_scatter"])
+def test_pat_sends_one_window_per_connection_and_round_trip(op: str) -> None:
+    """A rank has two connections to each of two peers. A round trip takes 160 ms, and PAT reaches 75% of the rate."""
+    ocean = Star(bandwidth="10Gbit/s", latency="40ms", window="1MiB").network(4)
+    size = 4000 * MiB
+    *_, seconds = priced(ocean, op, size)
+    per_peer = size * 3 / 4 / 2
+    assert seconds(NcclPat(gpu="h100")) == pytest.approx(per_peer / (2 * MiB) * 0.16 / 0.75, rel=0.01)
