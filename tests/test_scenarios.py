@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+from simdist import run as run_scenario
 from simdist.commands.cli import app
 from simdist.files.yaml_io import parse_yaml
 from simdist.planner.published_losses import PUBLISHED_LOSSES
@@ -43,6 +45,7 @@ SMALLER: dict[str, list[str]] = {
     "custom_codec": SMALL_GPT,
     "custom_model": ["workload.batch=4"],
     "custom_optimizer": SMALL_GPT,
+    "custom_orth_dion": [*SMALL_GPT, "optimizer.rank=4"],
     "custom_schedule": SMALL_GPT,
     "custom_topology": SMALL_GPT,
     "local_steps": [*SMALL_GPT, "schedule.every=2"],
@@ -199,6 +202,28 @@ def test_custom_optimizer_norm_is_recorded_in_the_ledger(tmp_path: Path) -> None
         names, _, part = row["tensor"].partition(":")
         assert part == "norm"
         assert row["payload_bytes"] == 4 * len(names.split("+"))
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("rank", "matrices"), [(2, 4), (2, 3), (6, 4)], ids=["factors", "padding", "gradients"])
+def test_custom_orth_dion_equals_the_built_in_one(tmp_path: Path, rank: int, matrices: int) -> None:
+    """The last shard has a padding row. At rank 6, the factors are larger than the gradient."""
+    settings = {
+        "steps": 3,
+        "dtype": "float64",
+        "workload": {"name": "teacher", "rows": 13, "columns": 8, "matrices": matrices, "heterogeneity": 0.5},
+        "mesh": {"replicas": 2, "shards": 2, "send_padding": matrices % 2 == 1},
+        "engine": {"name": "inline"},
+    }
+    runs = []
+    for name in (f"{HERE / 'custom_orth_dion.py'}:SimpleOrthDion", "orth_dion"):
+        optimizer = {"name": name, "lr": 0.05, "weight_decay": 0.1, "rank": rank, "beta": 0.9}
+        scenario = Scenario.from_dict(settings | {"optimizer": optimizer})
+        runs.append(run_scenario(scenario, tmp_path / str(len(runs)), progress=False))
+    custom, built_in = runs
+    torch.testing.assert_close(custom.parameters, built_in.parameters, rtol=0, atol=1e-12)
+    assert custom.summary["sent_bytes_total"] == built_in.summary["sent_bytes_total"]
+    assert custom.ledger.tensor.str.endswith(":W").any() == (rank == 2)
 
 
 @pytest.mark.slow

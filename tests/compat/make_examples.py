@@ -159,6 +159,9 @@ EXAMPLES = {
         if path in CUSTOM_SCENARIOS
         or Path(path).stem in ("module_task", "async_server", "orth_dion", "decoder_task", "saf_mesa", "fsgld")
     },
+    "unreleased": {
+        "scenarios/custom_orth_dion.py": HSDP | {"optimizer": {"name": "@SimpleOrthDion", "lr": 0.02, "rank": 2}}
+    },
 }
 
 

@@ -1,0 +1,110 @@
+"""Orth-Dion (arXiv 2605.16341) on sharded workers, as your own optimizer. Read this version first, and copy it.
+
+    python scenarios/custom_orth_dion.py --set optimizer.rank=4
+
+Its parameters equal those of the built-in `orth_dion` up to rounding, and on this mesh so do its bytes. That class
+also sends no padding between replicas, drops dependent columns of W, and records its compute in more detail.
+"""
+
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor
+
+import simdist
+from simdist.network import Star
+from simdist.optimizers import AdamW, Rule, Stack
+from simdist.program import MeshShape, Worker
+from simdist.program.random import normal
+from simdist.program.state_layout import StateLayout
+from simdist.settings import Fraction, PositiveInt
+from simdist.workloads import ByteGPT
+
+
+class State(NamedTuple):
+    residual: Tensor  # R, [c, rows, n]: what the low-rank updates have left out so far
+    basis: Tensor  # V, [c, rows, r]: the warm start of the power iteration
+
+
+class SimpleOrthDion(Rule):
+    """One power iteration gives ``M = G + R ~ W U^T`` at rank r. The update is ``V U^T``, with ``V = orth(W)``.
+
+    Each of F shards holds ``rows = ceil(m / F)`` rows of c matrices m x n. Shapes omit the engine's leading dimensions.
+    """
+
+    name: str = "simple_orth_dion"
+    rank: PositiveInt = 8  # reduced to the shorter side of a smaller matrix
+    beta: Fraction = 1.0  # the share of the residual that is kept
+    auxiliary: AdamW = AdamW(lr=1e-3)  # for embeddings, head and norms
+
+    operations: ClassVar[float] = 5.0  # elementwise FLOPs per parameter
+    by_matrix = True
+    supports_stacking = True
+
+    def rule_for(self, role: str) -> Rule:
+        return self if role == "matrix" else self.auxiliary
+
+    def multiple(self, mesh: MeshShape) -> int:
+        return mesh.shards  # pads the stack with zero matrices, so that each shard owns c / F of them
+
+    def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
+        # Replicas average the two factors instead of the gradient, if those are smaller.
+        return mesh.replicas > 1 and sum(shape) * self.rank < shape[0] * shape[1]
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return {"residual": "mean_rows", "basis": "rows"}  # on another mesh, resume from the replicas' mean residual
+
+    def init(self, stack: Stack, x: Tensor, worker: Worker) -> State:
+        # Every worker draws the same V, [c, m, r], pads it to [c, F rows, r], and keeps its own rows.
+        size = (stack.shape[0], min(self.rank, *stack.shape))
+        v = stack.per_matrix(x, worker, lambda name: torch.linalg.qr(normal(size, worker.seed, f"V/{name}")).Q)
+        v = torch.nn.functional.pad(v, (0, 0, 0, stack.mesh.shards * stack.rows - size[0]))
+        return State(torch.zeros_like(x), worker.mesh.shards.share(v, dim=-2))
+
+    async def update(
+        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    ) -> tuple[Tensor, State]:
+        shards = worker.mesh.shards
+        averages_factors = self.syncs_replicas(stack.shape, stack.mesh)  # otherwise `grad` is the replicas' mean
+        r = state.basis.shape[-1]
+        m = grad + state.residual  # M, [c, rows, n]
+        await worker.compute(4 * 2 * r * stack.local_numel, "four matmuls", work="products", kernels=4)
+
+        # P = M^T V is a sum over all shards' rows. Each shard receives the sums of the matrices that it owns.
+        p = await shards.reduce_scatter(m.mT @ state.basis, dim=-3, part="P")  # [c, n, r] -> [c / F, n, r]
+        if averages_factors:
+            p = await worker.mesh.replicas.mean(p, part="P")  # all-reduce of [c / F, n, r]
+        await worker.compute(4 * p.shape[-3] * stack.shape[1] * r**2, "QR", work="factorisation")
+        u = await shards.all_gather(torch.linalg.qr(p).Q, dim=-3, part="P")  # U = orth(P), [c / F, n, r] -> [c, n, r]
+
+        w = m @ u  # W, [c, rows, r]
+        if averages_factors:
+            w = await worker.mesh.replicas.mean(w, part="W")  # all-reduce of [c, rows, r]
+
+        # V = orth(W) by Cholesky QR, which leaves the rows on their shards. The second pass repairs rounding errors.
+        v = w
+        for _ in range(2):
+            gram = await shards.sum(v.mT @ v, part="gram", wire="statistics")  # all-reduce of [c, r, r]
+            # The shift keeps the Gram matrices of padding and of dependent columns positive definite.
+            shift = r * torch.finfo(v.dtype).eps * gram.diagonal(dim1=-2, dim2=-1) + torch.finfo(v.dtype).tiny
+            upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
+            v = torch.linalg.solve_triangular(upper, v, upper=True, left=False)  # [c, rows, r]
+            await worker.compute(3 * stack.count * stack.rows * r**2, "Cholesky QR", work="solves", kernels=3)
+
+        return self.decayed(stack, x, lr) - lr * v @ u.mT, State(self.beta * (m - w @ u.mT), v)
+
+
+def scenario() -> simdist.Scenario:
+    return simdist.Scenario(
+        name="custom-orth-dion",
+        steps=60,
+        workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
+        mesh=simdist.MeshSettings(replicas=2, shards=2),
+        optimizer=SimpleOrthDion(lr=0.03, weight_decay=0.01, auxiliary=AdamW(lr=3e-3)),
+        network=Star(bandwidth="100Mbit/s", latency="1ms"),
+        compute=simdist.ComputeSettings(device="rtx4090"),
+    )
+
+
+if __name__ == "__main__":
+    simdist.main()
