@@ -404,6 +404,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.timing.codec_profiles": "simdist.timing.compute.codec_profiles",
     "simdist.timing.codec_times": "simdist.timing.compute.codec_times",
     "simdist.timing.collective_times": "simdist.timing.collectives.durations",
+    "simdist.timing.compute.first_fit": "simdist.timing.compute.earlier_fits",
     "simdist.timing.compute_model": "simdist.timing.compute.roofline",
     "simdist.timing.contention": "simdist.timing.compute.kernel_contention",
     "simdist.timing.costing": "simdist.timing.graph.task_durations",

@@ -30,6 +30,8 @@ BASE = {
     "mesh": {"shards": 4},
     "network": {"workers_per_host": 2, "host_bandwidth_shared": "1Mbit/s"},
 }
+#: The default software has a new name and the same times; see test_default_has_the_times_of_the_former_default.
+RENAMED_DEFAULTS = {"Scenario.compute": {"software": "unknown", "fit": 3}}
 DEPRECATED_VALUES = {"host_bandwidth": "3Mbit/s", "bandwidth": "1Gbit/s", "islands": (0, 0, 1, 1)}
 
 
@@ -55,6 +57,7 @@ def test_nothing_is_removed(current, release, part):
 def test_defaults_are_unchanged(current, release):
     for path, released in RELEASES[release]["defaults"].items():
         expected = released | RELEASES["2592e72"]["defaults"].get(path, {})  # it wins where it differs from b096ffa
+        expected |= RENAMED_DEFAULTS.get(path, {})
         for key, default in current["defaults"][path].items():
             if key not in expected:
                 assert default != REQUIRED, (path, key)

@@ -67,7 +67,8 @@ class TrafficReuse:
         earlier, repeats = self._recordings.get(key, ([], 0))
         is_reused = repeats >= _EQUAL_COUNTS and repeats % RECOUNT_INTERVAL != 0
         self._reused = earlier if is_reused else []
-        self._running = recording = []
+        recording: _Recording = []
+        self._running = recording
         try:
             with _pop_mode_temporarily() if is_reused else nullcontext():
                 yield
