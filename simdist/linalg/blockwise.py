@@ -14,7 +14,7 @@ BLOCK_ELEMENTS = 2**17
 
 
 def has_blocks(x: Tensor) -> bool:
-    """Return whether ``x`` is a CPU tensor that is too large for the cache."""
+    """Return whether ``x`` is a CPU tensor too large for the cache, and so worth processing in chunks."""
     return x.numel() > 4 * BLOCK_ELEMENTS and x.is_cpu
 
 
@@ -43,7 +43,7 @@ def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor)
 
 
 def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
-    """Return ``a @ b`` for batches ``[replicas or 1, ..., matrices, rows, columns]``, a few replicas at a time.
+    """Return ``a @ b`` in chunks of dimension 0, which indexes data-parallel replicas and may be 1 in ``b``.
 
     Broadcasting in ``torch.matmul`` would otherwise copy a ``b`` that the replicas share once for every replica.
     """
@@ -56,7 +56,7 @@ def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
 
 
 def iter_blocks(shape: Sequence[int], size: int | None = None) -> Iterator[tuple[int | slice, ...]]:
-    """Yield indices that cut a tensor into blocks of at most ``size`` elements, or ``BLOCK_ELEMENTS`` per thread."""
+    """Yield indices that cut a tensor into chunks of at most ``size`` elements; by default, what fits the CPU cache."""
     size = size or BLOCK_ELEMENTS * torch.get_num_threads()
     dim = next(dim for dim in range(len(shape)) if prod(shape[dim + 1 :]) <= size)
     length = size // prod(shape[dim + 1 :])

@@ -44,7 +44,7 @@ class Cost:
 
 
 def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
-    """Merge costs into one total per kind of work and dtype."""
+    """Sum compute costs into one total per kind of arithmetic (such as matmul or elementwise) and dtype."""
     totals: dict[tuple[OpClass, MatmulDtype], Cost] = {}
     for cost in costs:
         previous = totals.get((cost.work, cost.format))

@@ -76,17 +76,17 @@ class GramFactor(NamedTuple):
 
     @property
     def upper(self) -> Tensor:
-        """The triangular factor R in the QR of the original matrix, over the kept columns, as float64.
+        """The upper-triangular R of ``W = Q R`` in float64, where ``W^T W`` is the factorized Gram matrix.
 
-        For a dropped column j, row j and column j of R are those of the identity, so R omits that column's components
-        along the kept ones.
+        For a column j that was dropped as dependent or as noise, row j and column j of R are those of the identity, so
+        R omits that column's components along the kept ones.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
         return mask_with_identity(self.keep, self.lower.mT * norms)
 
     @property
     def orthogonality_error(self) -> Tensor:
-        """Estimated distance of ``Q^T Q`` from the identity for the Q that :meth:`solve` returns, ``[..., 1, 1]``.
+        """Estimated distance of ``Q^T Q`` from the identity for the Q of this Cholesky QR, ``[..., 1, 1]``.
 
         It is the Gram matrix's rounding error divided by its smallest eigenvalue after column scaling.
         """
@@ -96,7 +96,7 @@ class GramFactor(NamedTuple):
         return torch.where(self.keep.any(dim=-1, keepdim=True), self.precision / smallest, 0.0)
 
     def solve(self, w: Tensor, dtype: torch.dtype = torch.float64) -> Tensor:
-        """Return the orthonormal factor ``Q = w R^-1`` of ``w = Q R`` in ``dtype``, with zero dropped columns."""
+        """Return the orthonormal ``Q = w R^-1`` of ``w = Q R`` in ``dtype``; columns dropped as dependent are zero."""
         columns = w.to(dtype) * self.weight.to(dtype)
         q = torch.linalg.solve_triangular(self.lower.mT.to(dtype), columns, upper=True, left=False)
         return torch.where(self.keep, q, torch.zeros_like(q))

@@ -28,13 +28,13 @@ def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
 
 
 def find_storage_noise(lengths: Tensor, norm: Tensor, m: int, n: int, dtype: torch.dtype) -> Tensor:
-    """Return a mask of the directions that a rank-deficient matrix has only because it was rounded to ``dtype``.
+    """Return a mask of the singular directions that a rank-deficient m x n matrix has only from rounding to ``dtype``.
 
     A spectrum that decays smoothly through the rounding error has no numerical rank. Its weak directions still carry
     signal, so they are masked only if a gap separates them from the others.
 
     Args:
-        lengths: ``[..., r]``, singular values or the diagonal of R.
+        lengths: ``[..., r]``, singular values or the diagonal of R in the matrix's QR.
         norm: ``[..., 1]``, the Frobenius norm.
     """
     floor = 0.6 * _compute_spread(m, n) * torch.finfo(dtype).eps * norm

@@ -1,4 +1,4 @@
-"""Batches whose trailing all-zero entries occupy no memory on the CPU.
+"""Zero-padded batches of tensors whose padding occupies no memory on the CPU.
 
 Such a batch has its full shape, so collectives and checkpoints see the padding. Its storage is an anonymous ``mmap``,
 for which the operating system allocates only the pages that are written.
@@ -20,7 +20,7 @@ _FILLED = "_simdist_filled_entries"
 
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
-    """Pad ``x`` with zeros to ``count`` entries along ``dim``. Only :func:`skip_padding` may modify the result."""
+    """Zero-pad ``x`` to length ``count`` along ``dim``. Write to the result only through :func:`skip_padding`."""
     shape = list(x.shape)
     filled = x.shape[dim]
     if filled == count:
@@ -35,7 +35,7 @@ def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
 
 
 def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
-    """Return CPU zeros whose memory is allocated on first write. Only the first ``filled`` entries may be written."""
+    """Return CPU zeros whose memory is allocated on first write. Only ``filled`` leading batch items may be written."""
     pages = mmap.mmap(-1, prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)
     batch = torch.frombuffer(pages, dtype=dtype).view(tuple(shape))
     setattr(batch, _FILLED, filled)

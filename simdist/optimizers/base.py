@@ -44,7 +44,7 @@ ParameterStates: TypeAlias = dict[str, dict[str, Tensor]]
 
 
 class StepInputs(NamedTuple):
-    """The arguments of one stack's :meth:`Rule.update`."""
+    """The inputs of an optimizer step on one stack of same-shape parameters: weights ``x``, gradient and state."""
 
     stack: Stack
     x: Tensor
@@ -53,15 +53,15 @@ class StepInputs(NamedTuple):
 
 
 class Closure(Protocol):
-    """Access to a step's loss, averaged over the workers that share the update. Calls cost simulated time and bytes."""
+    """An optimizer's access to the loss, averaged over the workers that train together. Calls cost time and bytes."""
 
     async def average_loss(self) -> Tensor:
-        """Return the loss before the update, ``[...]``, which takes a scalar all-reduce on each mesh axis."""
+        """Return the loss before the update, averaged over workers by one scalar all-reduce per mesh axis."""
 
     async def multiply_hessian(
         self, make: Callable[[str, tuple[int, ...]], Tensor]
     ) -> dict[Stack, tuple[Tensor, Tensor]]:
-        """Return this worker's rows of a vector z and of the exact Hessian-vector product Hz, for each stack.
+        """Return this worker's shards of a vector z and of the Hessian-vector product Hz, by stack of parameters.
 
         Hz is reduced over workers like a gradient.
 
@@ -130,14 +130,15 @@ class Rule(Settings, ABC):
 
     @property
     def step_pattern(self) -> StepPattern:
-        """Which steps issue the same operations, so that a short dry run can be extrapolated to a whole run."""
+        """Which optimizer steps repeat the same collectives and compute, so that a dry run can be extrapolated."""
         return StepPattern(self.cycle)
 
     @property
     def averages_exactly(self) -> bool:
-        """Whether the update depends only on the mean of the replicas' gradients.
+        """Whether the update depends only on the mean of the data-parallel replicas' gradients.
 
-        By default, it is True if :meth:`syncs_replicas` is not overridden, so that only the mean is ever received.
+        By default, it is True unless the optimizer may synchronize replicas itself (it overrides
+        :meth:`syncs_replicas`).
         """
         return type(self).syncs_replicas is Rule.syncs_replicas
 
@@ -147,20 +148,21 @@ class Rule(Settings, ABC):
         return 0.0
 
     def unwrap(self) -> Rule:
-        """Return the optimizer that updates the parameters: the wrapped one for a gradient wrapper, else ``self``."""
+        """Return the optimizer that updates the parameters: the inner one of a wrapper such as SAM, else ``self``."""
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return the multiple to which the number of stacked parameters is padded with zero entries (1: no padding)."""
+        """Return the multiple to which the number of stacked same-shape parameters is zero-padded (1: no padding)."""
         return 1
 
     def count_smallest_batch(self, stack: Stack) -> int:
-        """Return the smallest number of stack entries that :meth:`update` can process separately at no extra cost.
+        """Return the smallest number of a stack's same-shape tensors that can be updated separately at no extra cost.
 
-        ``overlap.policy: dataflow`` starts an update as soon as this many gradients are ready, and ``simdist.optim``
-        with ``buckets`` divides the stack accordingly. The default is one entry per owner, or the whole stack if
-        :attr:`adapts_costs` is set. If a user's subclass inherits this method, the result is used only after trial
-        updates have confirmed that splitting the stack changes nothing.
+        Overlap with the backward pass (``overlap.policy: dataflow``, or ``buckets`` in ``simdist.optim``) starts an
+        update once this many gradients are ready. The default is 1 for an elementwise optimizer, the whole stack if
+        costs depend on the data, and otherwise one matrix per worker that shares the update. If a user's subclass
+        inherits this method, the result is used only after trial updates have confirmed that splitting the stack
+        changes nothing.
         """
         if self.elementwise:
             return 1
@@ -168,7 +170,7 @@ class Rule(Settings, ABC):
         return len(stack.names) if self.adapts_costs else self.multiple(stack.mesh)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        """Raise InputError if a parameter of this unsharded shape is unsupported, e.g. too small for the rank."""
+        """Raise InputError if the optimizer cannot update a parameter of this unsharded shape, e.g. one too small."""
 
     def check_stacked(self, name: str) -> None:
         """Raise InputError if the optimizer cannot handle shards that hold different matrices, such as MoE experts."""
@@ -182,9 +184,9 @@ class Rule(Settings, ABC):
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        """How dry runs arrange tensor-parallel slices for the update (:mod:`simdist.optimizers.tensor_slices`).
+        """How tensor-parallel matrices are updated: sent to one worker (``owners``) or left split (``factors``).
 
-        With None, each slice is updated separately, so the optimizer must be elementwise.
+        Only dry runs use it. With None, each worker updates its slice separately, so the optimizer must be elementwise.
         """
         return None
 
@@ -196,75 +198,83 @@ class Rule(Settings, ABC):
         return False
 
     def rule_for(self, role: str) -> Rule:
-        """Return the optimizer for a parameter role: ``matrix``, ``embedding``, ``head`` or ``vector``."""
+        """Return the optimizer for one kind of parameter: hidden ``matrix``, ``embedding``, ``head`` or ``vector``."""
         return self
 
     def suited(self, shape: tuple[int, ...]) -> Rule:
         """Return the optimizer for a parameter of this unsharded shape: this one, unless a subclass delegates it.
 
-        Called on the optimizer that :meth:`rule_for` selected for the parameter's role.
+        Called after :meth:`rule_for` has selected an optimizer by the kind of parameter, such as matrix or embedding.
         """
         return self
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:
-        """Return ``(1 - lr * decay) x``: decoupled weight decay at the stack's rate, with no shape-dependent scale."""
+        """Return the parameters ``x`` after decoupled weight decay, ``(1 - lr wd) x``, with the wd of ``stack``."""
         decay = self.weight_decay if stack.decay is True else stack.decay
         return x * (1.0 - lr * decay) if decay > 0 else x
 
     @abstractmethod
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial state for parameters ``x``: a NamedTuple of tensors.
+        """Return the initial optimizer state, a NamedTuple of tensors, for the stacked same-shape parameters ``x``.
 
         The tensors may omit the leading dimensions of ``x`` that index workers.
         """
 
     @property
     def couples_stacks(self) -> bool:
-        """Whether an update depends on other stacks, e.g. through a global norm, so :meth:`prepare_step` must run."""
+        """Whether an update depends on all parameters, e.g. through a global norm, so :meth:`prepare_step` must run."""
         return False
 
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
-        """Return the ``state`` to pass to each :meth:`update` of a step, given all stacks that use this optimizer."""
+        """Compute what depends on all parameters, such as a global gradient norm, before any of them is updated.
+
+        ``inputs`` has one item per stack of same-shape parameters. Returns the optimizer state to update each with.
+        """
         return [one.state for one in inputs]
 
     async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
-        """Like :meth:`prepare_step`, with access to the loss. Called instead of it if :attr:`needs_closure` is set."""
+        """Compute what an optimizer step needs from the loss or its Hessian, before any parameter is updated.
+
+        Returns the optimizer state to update each of ``inputs`` with. Called instead of :meth:`prepare_step` if the
+        class sets :attr:`needs_closure`.
+        """
         return await self.prepare_step(inputs, worker)
 
     @abstractmethod
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
-        """Take one optimizer step and return the new parameters and state.
+        """Take one optimizer step on ``x``, a stack of same-shape parameter shards; return the new ``x`` and state.
 
-        ``grad`` holds this worker's rows of the gradient. It is averaged over shards, and also over replicas unless
-        :meth:`syncs_replicas` is True. ``lr`` is the scheduled learning rate. Collectives issued through ``worker`` are
-        already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
+        ``grad`` holds this worker's shard of the gradient. It is averaged over FSDP shards, and also over replicas
+        unless :meth:`syncs_replicas` is True. ``lr`` is the scheduled learning rate. Collectives issued through
+        ``worker`` are already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with
+        ``worker.observe``.
         """
 
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> Any:
-        """Optionally perform :meth:`update` in place, with bitwise equal results, and return the new state.
+        """Optionally take the optimizer step in place, bitwise equal to :meth:`update`, and return the new state.
 
-        This is called for large stacks, and may overwrite ``x``, ``grad`` and ``state``. To fall back to
+        This is called for large stacks of parameters, and may overwrite ``x``, ``grad`` and ``state``. To fall back to
         :meth:`update`, return None before writing to a tensor or awaiting anything.
         """
         return None
 
     def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
-        """Return whether :meth:`begin_in_place` can replace :meth:`update` for parameters of ``dtype``."""
+        """Return whether the optimizer can step ``dtype`` parameters in place, unstacked, by :meth:`begin_in_place`."""
         return False
 
     async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingStep:
-        """Run the communicating part of :meth:`update`, and return a pending step that overwrites the parameters.
+        """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
 
-        Neither the parameters nor their gradients are copied into a stack.
+        Neither the parameters nor their gradients are copied into one stacked tensor.
 
         Args:
-            grads: One gradient per parameter, ``[entries, rows, ...]`` with equal ``entries``. They are not modified.
+            grads: One gradient per parameter, each a batch ``[count, rows, ...]`` of equal length. They are only read.
             keeps_state: Whether ``state`` must also stay unchanged until the pending step is applied.
             guess: Takes a condition tensor and its usual value, and returns the branch to take without synchronizing
                 with the device. After a wrong guess, the caller calls ``correct`` on the pending step.
@@ -272,7 +282,7 @@ class Rule(Settings, ABC):
         raise TypeError(f"{self.name} has no in-place step")
 
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:
-        """Return this worker's rows of the parameters to use for evaluation, in the layout of ``x``.
+        """Return this worker's shard of the parameters to use for evaluation, in the layout of ``x``.
 
         The default is ``x``. Override it for methods that evaluate different parameters than they train (schedule-free
         methods, iterate averaging). Validation, the final parameters and their hash all use the result. This method
@@ -282,11 +292,11 @@ class Rule(Settings, ABC):
 
     @property
     def has_modes(self) -> bool:
-        """Whether evaluation uses different parameters than training (see :meth:`evaluated`)."""
+        """Whether evaluation uses different parameters than training, as with schedule-free optimizers."""
         return type(self).evaluated is not Rule.evaluated
 
     def allow_external_updates(self, shards: int) -> Rule:
-        """Return this optimizer, configured for a schedule that changes the parameters between its steps.
+        """Return this optimizer, set up for a method such as local SGD that changes the parameters between its steps.
 
         Raises:
             InputError: if the optimizer would discard such changes.
@@ -304,11 +314,11 @@ class Rule(Settings, ABC):
 
     @property
     def adam_settings(self) -> AdamSettings | None:
-        """The settings of this optimizer if it is plain AdamW, for schedules that keep Adam's moments themselves."""
+        """The betas and eps of this optimizer if it is plain AdamW, for methods that keep Adam's moments themselves."""
         return None
 
     def describe_moments(self) -> Mapping[str, MomentOrder]:
-        """Return which fields of the state are first (1) and second (2) moments, for schedules that average them.
+        """Return which fields of the optimizer state are first (1) and second (2) moments, for averaging replicas.
 
         Each is a tensor ``[..., parameters, rows, ...]``. Leave out a moment that the settings disable. Names that the
         state lacks are skipped, and the default lists the usual ones, such as ``momentum`` and ``exp_avg_sq``.
@@ -318,7 +328,7 @@ class Rule(Settings, ABC):
     async def average_moments(
         self, stack: Stack, state: Any, moments: Mapping[str, MomentOrder], worker: Worker
     ) -> Any:
-        """Return ``state`` with ``moments``, a subset of :meth:`describe_moments`, averaged over replicas."""
+        """Return the optimizer ``state`` with the fields named in ``moments`` averaged over data-parallel replicas."""
         names = [name for name in moments if isinstance(getattr(state, name, None), Tensor)]
         means = await together(
             *(average_stacked_moment(self.orient(stack), getattr(state, n), n, moments[n], worker) for n in names)
@@ -326,7 +336,7 @@ class Rule(Settings, ABC):
         return state._replace(**dict(zip(names, means, strict=True))) if names else state
 
     async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> Any:
-        """Return one worker's ``state`` with ``transform`` applied to each moment that has the parameters' shape."""
+        """Return the optimizer ``state`` with ``transform`` applied to each moment that is shaped like the weights."""
         turned = self.orient(stack).turned
         new = {}
         for name, order in self.describe_moments().items():
@@ -338,7 +348,7 @@ class Rule(Settings, ABC):
         return state._replace(**new) if new else state
 
     def bound_moments(self, state: Any) -> Any:
-        """Return ``state`` with the first moment clamped to the range that the second moment allows.
+        """Return the optimizer ``state`` with its first moment clamped to the range that its second moment allows.
 
         Override this if the update divides one moment by the other, as Adam does. It must not change a state that
         training has produced, or the mean of such states.
@@ -348,28 +358,29 @@ class Rule(Settings, ABC):
     # -- resuming on another mesh -------------------------------------------------------------------------------------
 
     def orient(self, stack: Stack) -> Stack:
-        """Return ``stack`` in the orientation of the state: transposed if the optimizer steps on transposes."""
+        """Return the parameter layout ``stack``, transposed if this optimizer's state is for transposed matrices."""
         return stack
 
     def describe_state(self) -> dict[str, StateLayout]:
-        """Return how fields of the state are distributed over the workers (:mod:`simdist.program.state_layout`).
+        """Return how each field of the optimizer state is distributed over workers, for resuming on another mesh.
 
-        Each listed field is a tensor with one entry per stacked parameter. An unlisted field has the layout ``rows`` if
-        each entry has as many rows as the worker's shard, and ``shared`` otherwise.
+        Each listed field is a tensor with one item per stacked parameter. An unlisted field counts as sharded
+        (``rows``) if each item has as many rows as the parameter's shard, and as replicated (``shared``) otherwise.
         """
         return {}
 
     def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
-        """Adapt the unsharded optimizer states that were saved from a stack like ``old`` to the stack ``new``.
+        """Adapt a checkpoint's unsharded optimizer states from the parameter layout ``old`` to ``new``, on resuming.
 
-        :meth:`orient` has been applied to both stacks. The default returns ``states`` unchanged.
+        Both layouts are transposed if the state is (:meth:`orient`). The default returns ``states`` unchanged.
         """
         return states
 
     def reshard_state(self, saved: Sequence[Any], old: Stack, new: Stack, x: Sequence[Tensor]) -> list[Any] | None:
-        """Return each new shard's state as plain data, or None to reshard it by :meth:`describe_state`.
+        """Redistribute a checkpoint's optimizer state over new FSDP shards, or return None for the default resharding.
 
-        Override this for a state that is equal on all replicas and whose structure changes in training.
+        The result is each new shard's state as plain data. Override this for a state that is equal on all replicas and
+        whose structure changes in training. The default resharding follows :meth:`describe_state`.
 
         Args:
             saved: each old shard's state, as plain data.

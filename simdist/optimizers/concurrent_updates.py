@@ -1,4 +1,4 @@
-"""The order in which the updates of several stacks issue their requests."""
+"""Concurrent optimizer steps on several stacks of same-shape parameters, so that their collectives overlap."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ async def update_together(
     worker: Worker,
     at_once: int | None = None,
 ) -> list[Any]:
-    """Run the ``updates`` of ``assignments`` concurrently (see :func:`simdist.program.together`).
+    """Run the optimizer coroutines ``updates``, one per parameter group in ``assignments``, concurrently.
 
-    A stack whose padding matrices are not sent issues a different sequence of collectives than a full stack. If there
-    is such a stack, the collectives over replicas are aligned across all stacks, so that their latencies still overlap.
+    A group that leaves its all-zero padding matrices unsent issues different collectives than one without padding. If
+    there is such a group, all groups' collectives over replicas are aligned, so that their latencies still overlap.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

@@ -50,7 +50,10 @@ async def prepare_updates(
     worker: Worker,
     closure: Closure | None = None,
 ) -> list[Any]:
-    """Return each stack's state for :func:`apply_update`, after :meth:`Rule.prepare_step` where that is needed."""
+    """Run the optimizers' work that spans all parameters or needs the loss, such as a global gradient norm.
+
+    Returns the optimizer state with which to update each parameter group in ``assignments``.
+    """
     prepared = list(states)
     for rule in dict.fromkeys(a.rule for a in assignments if a.rule.couples_stacks or a.rule.needs_closure):
         indices = [i for i, a in enumerate(assignments) if a.rule == rule]
@@ -73,7 +76,7 @@ async def prepare_updates(
 def select_donation(
     donation: Donation | None, a: Assignment, grad: Tensor, reached: Mapping[str, Tensor]
 ) -> Donation | None:
-    """Return ``donation``, the permission to update in place, or None if this stack must not use it.
+    """Return ``donation``, the permission to update in place, or None if the parameter group ``a`` must not use it.
 
     An in-place update pays only for large CPU tensors, and cannot be undone for a parameter without a gradient.
 
@@ -86,11 +89,12 @@ def select_donation(
 async def apply_update(
     a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, donation: Donation | None = None
 ) -> tuple[Tensor, Any]:
-    """Call :meth:`Rule.update` and record its elementwise cost as one fused kernel.
+    """Take an optimizer step on the parameter group ``a``, and record its elementwise cost as one fused kernel.
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
     Dummy matrices that only pad the batch are excluded. The optimizer itself records any compute beyond its per-element
-    FLOPs (:attr:`Rule.operations`). With a ``donation``, ``x``, ``grad`` and ``state`` may be overwritten.
+    FLOPs (:attr:`Rule.operations`). Returns the new parameters and state. With a ``donation`` (permission to update in
+    place), ``x``, ``grad`` and ``state`` may be overwritten.
 
     Raises:
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see

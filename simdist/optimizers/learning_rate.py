@@ -63,7 +63,7 @@ class LearningRate(Settings):
         return self
 
     def compute_scale(self, batch_size: int) -> float:
-        """Return the factor by which ``scaling`` multiplies the peak rate for ``batch_size`` examples per step."""
+        """Return the factor on the peak learning rate for ``batch_size``, under linear, square-root or no scaling."""
         if self.scaling == "none" or self.reference_batch is None:
             return 1.0
         ratio = batch_size / self.reference_batch
@@ -83,7 +83,7 @@ class LearningRate(Settings):
         return self.at(step, steps, peak)
 
     def count_steps_before_decay(self, steps: int) -> int:
-        """Return the number of warmup and stable steps in a run of ``steps`` steps."""
+        """Return the number of steps before the learning rate starts to decay, in a run of ``steps`` steps."""
         return max(self.warmup, steps - round((self.decay_fraction or 1) * steps))
 
     def at(self, step: int, steps: int, lr: float) -> float:

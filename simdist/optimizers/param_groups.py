@@ -1,4 +1,4 @@
-"""Parameter grouping: route each parameter to an optimizer by role, and stack parameters of equal shape."""
+"""Parameter grouping: pick each parameter's optimizer by its kind, such as embedding, and stack equal shapes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from simdist.program.state_serialization import DynamicState
 
 
 class ParameterInfo(Protocol):
-    """The name, shape and role of a parameter; implemented by ``simdist.workloads.workload.ParamSpec``."""
+    """A parameter's name, shape and ``role``, which is its kind: hidden matrix, embedding, output head or vector."""
 
     @property
     def name(self) -> str: ...
@@ -71,16 +71,16 @@ class Assignment:
         return self._placement
 
     def worker(self, worker: Worker) -> Worker:
-        """Return the worker handle for the optimizer; if ``whole`` is set, it presents the matrices as unsharded."""
+        """Return the communication handle for this group's optimizer, unsharded if shards hold whole matrices."""
         worker = self.placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
 
     def count_smallest_batch(self) -> int:
-        """Return :meth:`Rule.count_smallest_batch` as a number of parameters instead of stack entries."""
+        """Return the smallest number of this group's parameters that can be updated separately at no extra cost."""
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
+        """Stack this worker's shards of the group's parameters into ``[..., count, rows, ...]``, padded with zeros."""
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
         if self._slices is not None:  # tensor parallelism occurs only in dry runs, which need no values
@@ -96,9 +96,9 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return lazily allocated zeros with the shape of :meth:`joined`, given one parameter's shard ``like``.
+        """Return lazily allocated zeros to stack this group's parameter shards in, given one such shard ``like``.
 
-        Returns None unless ``like`` is a CPU tensor of stacked workers and the stack is large.
+        Returns None unless ``like`` is a CPU tensor with leading dimensions for workers, and the result is large.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -109,7 +109,7 @@ class Assignment:
         return map_batch(shape, like.dtype, len(self.parameters))
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
-        """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""
+        """Split the stacked tensor ``x`` into this worker's shard of each of the group's parameters, by name."""
         if self._slices is not None:
             return dict.fromkeys(self.parameters, x.new_empty(self._slices.shard_shape))
         dim = -len(self.stack.shape) - 1
@@ -127,7 +127,7 @@ class Assignment:
 def restore_unused_params(
     a: Assignment, reached: Mapping[str, Tensor], before: tuple[Tensor, Any], after: tuple[Tensor, Any]
 ) -> Any:
-    """Undo the step for parameters that received no gradient, and return the parameters and state.
+    """Undo the optimizer step for the parameters of group ``a`` that got no gradient; return parameters and state.
 
     As in PyTorch, a parameter whose ``grad`` is None gets no weight decay, momentum update or step count. The state of
     a wrapped torch optimizer cannot be split by parameter, so its step with a zero gradient is kept.
@@ -153,7 +153,7 @@ def restore_unused_params(
 def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
     """Select ``after`` for the stacked parameters where the mask ``moves`` is True, else ``before``.
 
-    State that all entries of the stack share is always taken from ``after``.
+    Optimizer state that all of these parameters share is always taken from ``after``.
     """
     if isinstance(after, tuple):
         parts = [_select_updated(moves, old, new) for old, new in zip(before, after, strict=True)]
@@ -176,9 +176,9 @@ def stacks(
     """Group parameters into stacks (same-shape batches that are updated together), ordered by first appearance.
 
     The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden matrices (role
-    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with zero entries to a multiple
-    of ``rule.multiple(mesh)``. An owner is a worker that processes a whole matrix; if there are more matrices than
-    owners, each gets several.
+    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with all-zero tensors to the
+    multiple that the optimizer ``rule`` needs. An owner is a worker that processes a whole matrix; if there are more
+    matrices than owners, each gets several.
 
     Args:
         skips: whether individual parameters can skip steps and so need their own step counts.
@@ -216,9 +216,9 @@ def stacks(
 
 
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
-    """Return whether a tensor- or expert-parallel parameter has its owners within each replica, even with one shard.
+    """Return whether each replica updates a tensor- or expert-parallel parameter itself instead of sharing the work.
 
-    Every replica then repeats the owners' work, as under HSDP, so that no result crosses the slower links.
+    As under HSDP, no result then crosses the slower links between replicas, even if they have only one shard.
     """
     return placement != UNSPLIT and rule.tensor_form == "owners"
 
@@ -229,7 +229,7 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
 
 
 def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
-    """Return the number of parameters, at least one, in a batch that gives each owner one whole matrix."""
+    """Return how many parameters (at least one) to batch so that each worker that shares the update gets one matrix."""
     if placement.tensor > 1:
         return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
     size = mesh.owners
@@ -242,7 +242,7 @@ def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, 
 
 
 def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-    """Raise InputError if ``rule`` does not support a parameter of this unsharded shape."""
+    """Raise InputError if the optimizer ``rule`` does not support a parameter of this unsharded shape."""
     if rule.by_matrix and len(shape) > 2:
         rule.check_stacked(name)
         rule.check(shape[-2:], name, MeshShape(mesh.replicas, 1))
@@ -253,7 +253,7 @@ def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshSha
 def _assignment(
     rule: Rule, names: tuple[str, ...], shape: tuple[int, ...], decay: float, mesh: MeshShape, skips: bool, dim: int = 0
 ) -> Assignment:
-    """Stack the parameters ``names``, which all have the given ``shape`` and are sharded along ``dim``."""
+    """Group the parameters ``names``, of equal ``shape`` and sharded along ``dim``, for the optimizer ``rule``."""
     shape = move_to_front(shape, dim)
     rows = -(-shape[0] // mesh.shards)
     if dim and rule.by_matrix:
@@ -282,7 +282,7 @@ def _assignment(
 
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
-    """Replace the stack of tensor-parallel slices in ``a`` by a stack of the unsliced matrices of ``shape``."""
+    """Return the group ``a`` of tensor-parallel slices, laid out so that its optimizer sees full ``shape`` matrices."""
     form = a.rule.tensor_form
     assert form is not None
     size = a.placement.tensor

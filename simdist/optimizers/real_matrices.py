@@ -1,4 +1,4 @@
-"""Collectives between replicas that leave out the all-zero matrices with which a stack is padded.
+"""Collectives between replicas that leave out the all-zero padding of a stack of same-shape matrices.
 
 A stack is padded so that every owner (a worker that processes whole matrices) holds equally many. With many owners, the
 padding can be several times larger than the real matrices. Sending it is cheap within a replica, but not on the links
@@ -19,14 +19,14 @@ from simdist.program.transfer_labels import Wire
 
 
 def count_sent_matrices(stack: Stack, worker: Worker) -> int:
-    """Return how many leading entries of the stack the replicas exchange."""
+    """Return how many of the stacked matrices replicas exchange: the real ones, or optionally the zero padding too."""
     return stack.count if worker.mesh.replicas.label.options.sends_padding else len(stack.names)
 
 
 async def average_matrices(
     stack: Stack, x: Tensor, worker: Worker, part: str, wire: Wire | None = None, dim: int = -3
 ) -> Tensor:
-    """Return the mean over replicas of ``x``, whose dimension ``dim`` indexes the entries of the stack."""
+    """Average the matrices stacked along ``dim`` of ``x`` over replicas, by default without sending zero padding."""
     sent = x.narrow(dim, 0, count_sent_matrices(stack, worker))
     return pad_batch(await worker.mesh.replicas.mean(sent, part=part, wire=wire), dim, stack.count)
 
@@ -34,7 +34,7 @@ async def average_matrices(
 async def average_products(
     stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
 ) -> Tensor:
-    """Return :func:`average_matrices` of ``multiply(*operands)``, computed lazily to save memory on stacked workers."""
+    """Average the stacked matrices ``multiply(*operands)`` over replicas, computing them lazily to save memory."""
     count = count_sent_matrices(stack, worker)
     products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)
     return pad_batch(await worker.mesh.replicas.mean(products, part=part), -3, stack.count)
@@ -43,7 +43,7 @@ async def average_products(
 async def gather_from_replicas(
     owned: Tensor, count: int, worker: Worker, part: str, wire: Wire | None = None
 ) -> Tensor:
-    """All-gather the matrices ``[..., matrices, rows, cols]`` that the replicas own, sending only the first ``count``.
+    """All-gather each replica's share ``[..., matrices, rows, cols]`` of a batch, sending only its first ``count``.
 
     An all-gather needs equal sizes, so if some replicas own fewer of these matrices, each owner broadcasts instead.
     """

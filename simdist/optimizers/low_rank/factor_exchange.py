@@ -69,7 +69,7 @@ class FactorExchangeSettings(Settings):
 
     @property
     def has_own_exchange(self) -> bool:
-        """Whether a subclass overrides :meth:`exchange_factor`."""
+        """Whether a subclass replaces how replicas average the low-rank factors (:meth:`exchange_factor`)."""
         return type(self).exchange_factor is not FactorExchangeSettings.exchange_factor
 
     @property
@@ -77,16 +77,15 @@ class FactorExchangeSettings(Settings):
         return self.factor_codec is not None or self.has_own_exchange
 
     async def exchange_factor(self, stack: Stack, part: str, factor: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
-        """Average a factor over the replicas (``channel.axis``). Override this to send it in your own way.
+        """Average a low-rank factor over the replicas (``channel.axis``). Override this to send it in your own way.
 
         Args:
-            part: ``P`` for the factor that is orthonormalized to U, or ``W`` for ``M U``.
+            part: ``P`` for the factor that is orthonormalized to U, or ``W`` for the momentum times U.
             factor: this replica's value, ``[..., matrices, rows, rank]``. W is sharded by rows. P is sharded by
                 matrices if their number is a multiple of the number of shards, and otherwise by rows.
 
-        Returns:
-            The mean, bitwise equal on all replicas, and this replica's contribution to it after any lossy encoding. For
-            W, the difference between ``factor`` and that contribution stays in the residual.
+        Returns: The mean, bitwise equal on all replicas, and this replica's contribution to it after any lossy
+        encoding. For W, the difference between ``factor`` and that contribution stays in the error-feedback residual.
         """
         if self.factor_codec is None:
             return await channel.axis.mean(factor), factor
@@ -102,7 +101,7 @@ class FactorExchangeSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorExchange:
-    """The averaging of one stack's factors over replicas in one step, by ``settings.exchange_factor``.
+    """One step's averaging, over replicas, of the encoded low-rank factors of a stack of same-shape matrices.
 
     Attributes:
         rank: the current rank of the factors, or a tensor with one rank per matrix.
@@ -116,24 +115,27 @@ class FactorExchange:
 
     @property
     def needs_columns(self) -> bool:
-        """Whether a slice of a factor must keep its columns, as an override may expect, instead of being flattened."""
+        """Whether low-rank factors must be sent as matrices, not flattened, because a subclass's code averages them."""
         return self.settings.has_own_exchange
 
     async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
-        """Call ``exchange_factor`` and return its result. A lossy codec may have made the padding nonzero."""
+        """Average a low-rank factor over replicas; return the mean and this replica's contribution after encoding."""
         label = self.worker.mesh.workers.label
         named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
         channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
         return await self.settings.exchange_factor(self.stack, part, factor, channel)
 
     async def average_right(self, w: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the mean of W, and the value to subtract from this replica's residual."""
+        """Average the right factor ``w`` of a low-rank update over replicas, sending it encoded.
+
+        Returns the mean, and the version of this replica's ``w`` that error feedback treats as sent.
+        """
         results = await self.send("W", w.narrow(-3, 0, count_sent_matrices(self.stack, self.worker)))
         mean, sent = (self.clear_padding("W", pad_batch(x, -3, self.stack.count)) for x in results)
         return mean, sent if self.settings.factor_feedback else w
 
     def clear_padding(self, part: str, factor: Tensor) -> Tensor:
-        """Zero the dummy matrices, padding rows and unused columns of an owner's P or of a shard's W."""
+        """Zero a low-rank factor's padding matrices, rows and columns, which lossy encoding may have made nonzero."""
         if factor.is_meta:
             return factor
         return torch.where(
@@ -142,14 +144,14 @@ class FactorExchange:
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
-    """Reshape messages ``[..., sent, rank * rows]`` to the shape of ``like``, with zeros for unsent matrices."""
+    """Reshape flattened low-rank factors ``[..., sent, rank * rows]`` to ``like``'s shape; unsent matrices are zero."""
     count, rows, rank = like.shape[-3:]
     return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 
 
 @lru_cache(maxsize=256)
 def _mark_real_matrices(keys: tuple[str | None, ...], device: torch.device) -> Tensor:
-    """Return a mask ``[entries]`` that is False for a stack's padding. Cached to avoid a copy to the GPU every step."""
+    """Return a mask that is False where ``keys`` is None, for padding matrices. Cached to avoid a GPU copy per step."""
     return torch.tensor([key is not None for key in keys], device=device)
 
 

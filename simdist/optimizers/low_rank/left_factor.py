@@ -87,10 +87,10 @@ async def compute_left_factor(
     warmup: int,
     exchange: FactorExchange | None = None,
 ) -> Tensor:
-    """Return the left factor ``U = orth(M^T V)`` of every matrix, ``[..., matrices, n, r]``; V is ``state.basis``.
+    """Return a low-rank update's left factor ``U = orth(P)``, ``[..., matrices, n, r]``, for ``P = M^T state.basis``.
 
     Args:
-        m: this worker's rows of M, the gradient plus the residual, ``[..., matrices, rows, n]``.
+        m: this worker's rows of M, the gradient plus error feedback, ``[..., matrices, rows, n]``.
         compressed: whether each replica has its own M, so that P must be averaged over replicas.
         exchange: averages P over replicas with a codec. Every replica then computes the QR itself, because U would not
             be orthonormal after lossy encoding.
@@ -121,7 +121,7 @@ async def compute_left_factor(
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return ``worker`` with a scope that records how many owners work in parallel, each on ``owned`` matrices."""
+    """Return ``worker``, marked for timing with how many workers orthonormalize ``owned`` matrices each in parallel."""
     if (scope := worker.scope) is None:
         return worker
     owners = stack.count // owned * len(scope.parameters) // len(stack.names)
@@ -129,7 +129,7 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """This worker's summand of ``P = M^T V``, ``[..., matrices, n, r]``. Matrices after ``filled`` are padding."""
+    """This worker's not yet computed summand of ``m^T basis``. Matrices after the first ``filled`` are padding."""
 
     worker: Worker
     filled: int
@@ -140,7 +140,7 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return ``arrange(self.compute())`` as a lazily computed value that can be passed to one collective."""
+        """Return ``arrange(m^T basis)`` as a lazy value for one collective, so that few workers' products coexist."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -148,7 +148,10 @@ class _PartialProduct(NamedTuple):
 async def _reduce_to_shards(
     stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
 ) -> Tensor:
-    """Return the whole P of the matrices that this shard owns, summed over shards and averaged over replicas."""
+    """Reduce the workers' summands ``term`` of a low-rank factor; return the matrices this shard orthonormalizes.
+
+    They are summed over FSDP shards, and averaged over replicas if ``compressed`` (each has its own gradient).
+    """
     mesh = term.worker.mesh
 
     async def average(p: Tensor) -> Tensor:
@@ -180,7 +183,7 @@ async def _reduce_to_shards(
 async def _average_among_replicas(
     term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
 ) -> Tensor:
-    """Return U for the first ``count`` matrices on a mesh without sharding, where the replicas are the owners.
+    """Average the first ``count`` matrices of ``term`` over unsharded replicas, and return them orthonormalized.
 
     As many matrices as possible are divided evenly among the replicas. Every replica orthonormalizes the rest.
     """
@@ -215,7 +218,7 @@ async def _average_among_replicas(
 
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
-    """Return this shard's summand of ``M^T V``; the caller sums it over shards."""
+    """Return this shard's summand of ``m^T basis`` for a batch whose matrices after the first ``filled`` are zero."""
     if 2 * filled > m.shape[-3]:  # multiplying a few zeros is faster than copying the others into a padded result
         return m.mT @ basis
     return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

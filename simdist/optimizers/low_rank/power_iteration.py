@@ -100,16 +100,16 @@ class LowRankState(NamedTuple):
 
 
 class PendingDescent(NamedTuple):
-    """The factors of a step, in the orientation of ``stack``.
+    """A low-rank optimizer step whose factors are computed, but not yet applied to the parameters.
 
-    It carries out steps 6 to 8 without a temporary of a matrix's size.
+    It updates the weights, error-feedback residual and warm-start basis without a temporary of a matrix's size.
 
     Attributes:
         scale: the factor on the learning rate.
-        accumulated: M, ``[matrices, rows, n]``, which becomes the new residual.
-        u: U, ``[matrices, n, r]``.
-        cleared: the W whose product with U leaves the residual, ``[matrices, rows, r]``.
-        recompute: returns ``factor`` without guessing any branch; None if none was guessed.
+        accumulated: the gradient plus the old residual, ``[matrices, rows, n]``, which becomes the new residual.
+        u: the orthonormal left factor U, ``[matrices, n, r]``.
+        cleared: the factor whose product with ``U^T`` is subtracted from the residual, ``[matrices, rows, r]``.
+        recompute: recomputes the right ``factor`` if a branch was guessed to avoid a device sync; else None.
     """
 
     rule: Rule
@@ -221,7 +221,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @abstractmethod
     def plan(self) -> LowRankVariant:
-        """Return this optimizer's right factor and error-feedback coefficients."""
+        """Return what defines this Dion variant: how it normalizes the right factor, and its error-feedback weights."""
 
     @abstractmethod
     def start(self, gaussian: Tensor) -> Tensor:
@@ -265,7 +265,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
     def _needs_transpose(self, stack: Stack) -> bool:
-        """Return whether to step on the transposed matrices, as ``left_side`` can require on an unsharded mesh."""
+        """Return whether to factorize the transposed matrices, so that the left factor is on the configured side."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
         return stack.mesh.shards * stack._slices == 1 and rows[self.left_side]
@@ -276,7 +276,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return self.first_state(stack, x, worker)
 
     def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial state, like :meth:`init`, for matrices already transposed if ``left_side`` requires it."""
+        """Return the initial state: zero error feedback and a random basis. ``x`` is transposed if the step will be."""
         m = stack.shape[0]
         low_rank = self.low_rank(stack.shape)
         # All workers generate the same full V and then keep their own rows.
@@ -320,10 +320,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return state._replace(buffer=skip_padding(self.plan().compute_residual, len(stack.names), terms))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
-        """Return the state for the next step. The default returns ``state``, which has the new residual and basis.
+        """Adjust the optimizer state at the end of each step, e.g. to change the rank; by default, leave it as is.
 
-        Called once at the end of each step. Return a basis with a different number of columns to change the rank; all
-        workers must choose the same number.
+        ``state`` already has the next step's error-feedback residual and power-iteration basis, and ``seen`` has this
+        step's factors. The number of columns of ``state.basis`` is the rank; all workers must choose the same.
         """
         return state
 
@@ -333,7 +333,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return update_scale(self.scale, m, n, state.basis.shape[-1])
 
     def get_rank(self, state: Any) -> int | Tensor:
-        """Return the current rank of the factors: an int, or a tensor with one rank per matrix."""
+        """Return the current rank of the low-rank update: an int, or a tensor with one rank per matrix."""
         return int(state.basis.shape[-1])
 
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
@@ -391,7 +391,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
-        """Return the W for step 7: the one sent through a codec, the replicas' mean, or this replica's own ``M U``."""
+        """Return the right factor W for which ``W u^T`` is subtracted from the error-feedback residual.
+
+        That is this replica's encoded factor ``sent`` if there is one. Otherwise a setting (``cleared``) selects the
+        replicas' mean ``w`` or this replica's own ``accumulated @ u``.
+        """
         if sent is not None:
             return sent
         return w if self.cleared == "average" else multiply_blockwise(accumulated, u)
@@ -399,7 +403,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, in_place: bool = False
     ) -> tuple[Tensor, Any]:
-        """Run one power iteration, update the weights and the residual, and return the new parameters and state.
+        """Take one low-rank step (power iteration, weight update, error feedback); return the parameters and state.
 
         The comments number the steps as in the module docstring. ``tests/optimizers/references.py`` has the same step
         on whole matrices.
@@ -445,7 +449,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def _descend_along(
         self, stack: Stack, lr: float, in_place: bool, x: Tensor, v: Tensor, u: Tensor, size: float | Tensor
     ) -> Tensor:
-        """Return ``(1 - lr wd) x - size v u^T`` (step 6), overwriting ``x`` if ``in_place``."""
+        """Return the weights after decay and a low-rank update, ``(1 - lr wd) x - size v u^T``, optionally in place."""
         if in_place:
             return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
         return self.decayed(stack, x, lr) - size * (v @ u.mT)
@@ -466,7 +470,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
     def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
-        """Return the cost of one matmul between this worker's rows and a factor."""
+        """Return the cost of multiplying this worker's shards of the stacked matrices by their low-rank factors."""
         return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
 
     def _should_average_buffers(self, stack: Stack, step: int) -> bool:
@@ -476,10 +480,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
-        """Run steps 2 to 5 on M (``accumulated``, ``[..., matrices, rows, n]``).
+        """Approximate M (``accumulated``, the gradient plus error feedback) as ``W U^T`` by one power iteration.
 
-        Returns U, ``[..., matrices, n, r]``; ``W = M U``, ``[..., matrices, rows, r]``; the W that this replica
-        subtracts from its residual if factors are encoded, or else None; and the result that holds Vbar.
+        Returns the orthonormal U, ``[..., matrices, n, r]``; ``W = M U``, ``[..., matrices, rows, r]``; this replica's
+        W for error feedback if factors are encoded, or else None; and the normalized W that the update uses.
         """
         low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
@@ -517,7 +521,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
 @lru_cache(maxsize=256)
 def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
-    """Return whether a subclass's hooks leave the results and requests of a small trial update unchanged."""
+    """Return whether a subclass's overrides leave the results and collectives of a small trial step unchanged."""
 
     def compare(trial: Trial) -> bool:
         plain = trial.rule.model_copy()
@@ -531,7 +535,7 @@ def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
 
 
 def _project(filled: int, accumulated: Tensor, u: Tensor) -> Tensor:
-    """Return ``W = M U``, ``[..., matrices, rows, r]``, skipping the padding after the first ``filled`` matrices."""
+    """Return the batched product ``accumulated @ u``, skipping the all-zero matrices after the first ``filled``."""
     return skip_padding(multiply_blockwise, filled, [accumulated], u)
 
 

@@ -38,7 +38,7 @@ RightFactorName = Literal["qr_pos", "colnorm", "polar", "interp", "block_qr", "q
 
 
 class FactorResult(NamedTuple):
-    """The result of computing a right factor.
+    """The normalized right factor of a low-rank update, and the basis that starts the next power iteration.
 
     Attributes:
         update: right factor Vbar of this step's update, ``[..., matrices, rows, rank]``. Columns that were dropped as
@@ -64,7 +64,7 @@ class FactorResult(NamedTuple):
 
 
 class RightFactorSettings(Settings):
-    """Settings that select the right factor. Settings that the selected method does not use are rejected.
+    """How a low-rank update's right factor is normalized. Settings that the method does not use are rejected.
 
     For W = M U, the momentum M times the orthonormal rank-r left factor U, ``right_factor`` is one of:
 
@@ -128,11 +128,11 @@ class RightFactorSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorContext:
-    """Inputs of a right-factor algorithm other than tensors: the user's settings and the matrices' sharding.
+    """The non-tensor inputs for normalizing a low-rank update's right factor: settings and the matrices' sharding.
 
     Attributes:
-        guess: a substitute for :func:`decide` that avoids a device synchronization. It is used only for branches where
-            a wrong guess raises no error and all shards guess the same.
+        guess: predicts a condition on a tensor, which avoids a device synchronization. It is used only for branches
+            where a wrong guess raises no error and all shards guess the same.
     """
 
     choice: RightFactorSettings
@@ -171,7 +171,7 @@ class ExactFactorMethod:
 
 
 def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
-    """Return the function f that gives the right factor as ``Q f(R)`` from a QR, or None if the factor is Q."""
+    """Return the f for which the selected normalization of a matrix ``Q R`` is ``Q f(R)``, or None if it is just Q."""
     choice = context.choice
     if choice.right_factor == "polar":
         return polar_from_r
@@ -183,11 +183,11 @@ def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | Non
 
 
 async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Compute the ``qr_pos``, ``polar`` or ``interp`` right factor from the QR of ``w``, with positive diag(R).
+    """Normalize the row-sharded right factor ``w`` by a QR with positive diag(R): to Q, or toward its polar factor.
 
     The signs matter because the update's inner product with the momentum is trace(R): with Householder's arbitrary
     signs, half of the columns would be ascent directions. The Gram matrices are bitwise identical on all workers, and
-    so are R and the singular vectors that polar and interp compute from it.
+    so are R and the singular vectors computed from it. A dropped column keeps its vector of the previous basis ``v``.
     """
     core = _get_r_transform(context)
 
@@ -243,7 +243,7 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 
 
 async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Compute a separate QR for each block of consecutive columns; a narrower last block is sent zero-padded."""
+    """Orthonormalize each block of consecutive columns of ``w`` separately; a narrower last block is zero-padded."""
     choice = context.choice
     low_rank = w.shape[-1]
     assert choice.block is not None

@@ -62,7 +62,7 @@ class StackLayout(NamedTuple):
 
 
 class ShardedQR(NamedTuple):
-    """The fields of :class:`PositiveQR` with a row-sharded ``q``, plus W's squared column norms, ``[..., 1, r]``."""
+    """The QR of a row-sharded matrix: local rows of Q, R, a mask of independent columns and squared column norms."""
 
     q: Tensor
     upper: Tensor
@@ -139,13 +139,13 @@ async def gram_qr(
 
 
 def _is_ill_conditioned(factor: GramFactor) -> Tensor:
-    """Return whether a float32 solve could hide dependent columns from the second pass, ``[..., 1, 1]``."""
+    """Return a mask of the matrices whose columns are so nearly dependent that Cholesky QR must solve in float64."""
     sines = factor.lower.diagonal(dim1=-2, dim2=-1).amin(-1)[..., None, None]
     return factor.dependent | (sines < _MIN_FLOAT32_SINE)
 
 
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
-    """Zero the columns of a QR that ``keep`` excludes, and those that are only noise from a 16-bit ``dtype``."""
+    """Zero the columns of Q that ``qr.keep`` marks as dependent, and those that are only 16-bit rounding noise."""
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
         kept = upper * keep

@@ -1,4 +1,4 @@
-"""The description of a Dion variant."""
+"""What distinguishes low-rank optimizers of the Dion family: right-factor normalization and error feedback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 
 
 class LowRankVariant(NamedTuple):
-    """What distinguishes Dion variants: the right-factor method and the error-feedback coefficients.
+    """What distinguishes Dion variants: how the right factor is normalized, and the error-feedback coefficients.
 
     The new residual is ``keep * (gradient + residual) - clear * (low-rank approximation of that sum)``.
     """
@@ -21,7 +21,7 @@ class LowRankVariant(NamedTuple):
     clear: float
 
     def compute_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Return the new residual, given M (``gathered``) and its low-rank approximation ``W U^T`` (``captured``)."""
+        """Return the next error-feedback residual from the momentum ``gathered`` and its low-rank part ``captured``."""
         cleared = self.clear * captured
         if self.keep == 1:
             return gathered - cleared
@@ -30,6 +30,6 @@ class LowRankVariant(NamedTuple):
         return torch.sub(kept, cleared, out=kept)
 
     def overwrite_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Like :meth:`compute_residual`, but overwrite both arguments, and return ``gathered``."""
+        """Compute the error-feedback residual ``keep * gathered - clear * captured`` in place, overwriting both."""
         kept = gathered if self.keep == 1 else gathered.mul_(self.keep)
         return kept.sub_(captured if self.clear == 1 else captured.mul_(self.clear))
