@@ -174,11 +174,11 @@ class PassOperators(NamedTuple):
     eager_bytes: float = 0.0
 
     def mark_eager(self) -> PassOperators:
-        """Return these totals for eager mode, in which elementwise traffic is observed instead of estimated."""
+        """Return these operator totals marked as eager mode, without the estimate of elementwise memory traffic."""
         return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
-        """Return these totals with all operators marked as running under ``torch.compile``."""
+        """Return these operator totals with all operators marked as running under ``torch.compile``."""
         return self._replace(
             compiled_attention=self.attention_executed - self.tuned_attention,
             compiled_activations=self.activations,
@@ -186,21 +186,21 @@ class PassOperators(NamedTuple):
         )
 
     def serialize(self) -> dict[str, float]:
-        """Return the totals by field name, omitting optional fields that are zero."""
+        """Return the pass's FLOP, element and call counts by field name, omitting optional fields that are zero."""
         return {name: total for name, total in self._asdict().items() if total or name not in _OPTIONAL_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
-        """Return the operators of ``factor`` such passes."""
+        """Return the FLOP, element and call counts of running this forward or backward pass ``factor`` times."""
         return PassOperators(*(factor * total for total in self))
 
     def resize_batch(self, factor: float) -> PassOperators:
-        """Return the operators for a batch that is ``factor`` times as large."""
+        """Return this pass's FLOP and element counts for a batch ``factor`` times as large, with the same weights."""
         operands = factor * max(self.operands - self.weights, 0.0) + min(self.operands, self.weights)
         return self.scale(factor)._replace(operands=operands, weights=self.weights, calls=self.calls)
 
 
 def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None:
-    """Return the sum of the parts that are known, or None if none is."""
+    """Sum the FLOP, element and call counts of several passes, skipping None. Return None if all are None."""
     known = [part for part in parts if part is not None]
     return PassOperators(*map(sum, zip(*known, strict=True))) if known else None
 
@@ -208,7 +208,7 @@ def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None
 def derive_backward(
     forward: PassOperators, forward_flops: float, backward_flops: float, attention_ratio: float = 2.0
 ) -> PassOperators:
-    """Return the operators of the backward pass that belongs to ``forward``.
+    """Estimate a backward pass's FLOP, element and call counts from those of its ``forward`` pass.
 
     The backward pass of a matmul is two matmuls on operands of the same shapes, or one if the weight is frozen.
 
@@ -230,7 +230,7 @@ def derive_backward(
 
 
 def derive_recomputation(forward: PassOperators, forward_flops: float, flops: float, attention: bool) -> PassOperators:
-    """Return the operators that activation checkpointing recomputes.
+    """Estimate the FLOP, element and call counts of the part of ``forward`` that activation checkpointing reruns.
 
     ``flops`` of the pass's ``forward_flops`` are recomputed, including fused attention if ``attention`` is set.
     """
@@ -244,7 +244,7 @@ def derive_recomputation(forward: PassOperators, forward_flops: float, flops: fl
 
 
 def count_attended_keys(length: int, window: int | None = None, causal: bool = True) -> float:
-    """Return the mean number of keys per query in the blocks that a mask keeps, for self-attention.
+    """Return the mean number of keys that fused self-attention computes per query, skipping fully masked tiles.
 
     Args:
         length: The number of queries and keys.

@@ -40,7 +40,7 @@ class Noise(Protocol):
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
-        """Draw uniform samples in [0, 1) for a batch of messages.
+        """Draw uniform samples in [0, 1) for the stochastic encoding of a batch of vectors (messages).
 
         Args:
             shape: The leading dimensions of the tensor being encoded, followed by the number of samples per message;
@@ -52,7 +52,7 @@ class Noise(Protocol):
 
 @dataclass(frozen=True)
 class Messages:
-    """The sizes of a batch of equally long messages, for estimating encoding and decoding costs.
+    """The sizes of a batch of equally long vectors to send (messages), for estimating the cost of coding them.
 
     Attributes:
         length: Elements per message.
@@ -119,9 +119,10 @@ class Codec(Settings, ABC):
         """Decode a payload into messages ``[..., length]`` of the given ``dtype``."""
 
     def select_for(self, name: str, role: str) -> Codec:
-        """Return the codec for the gradient of the parameter with this name and role; by default this one.
+        """Return the codec for one parameter's gradient, given its name and kind (``role``); by default this one.
 
-        Only codecs under ``compression`` are asked, because a message under ``wire`` holds several parameters.
+        ``role`` is ``matrix``, ``embedding``, ``head`` or ``vector``. Only codecs in a scenario's ``compression``
+        section are asked, because those in its ``wire`` section encode several parameters as one message.
         """
         return self
 
@@ -134,7 +135,7 @@ class Codec(Settings, ABC):
         return self.encode(x, noise)
 
     def to_wire(self, x: Tensor, noise: Noise, slices: bool = False) -> Payload:
-        """Call :meth:`encode`, first upcasting ``x`` to at least float32 if the codec is lossy.
+        """Encode ``x`` into the tensors to send, first upcasting it to at least float32 if the codec is lossy.
 
         In bfloat16, scales and codes above 256 would be rounded, and 32767 would become 32768 and overflow int16.
 
@@ -154,7 +155,7 @@ class Codec(Settings, ABC):
         return {}
 
     def _check_payload_size(self, payload: Payload, x: Tensor) -> None:
-        """Reject undeclared data-dependent sizes, because execution engines batch messages in different ways.
+        """Check that the encoded size per message does not depend on the values, which would make it vary by engine.
 
         Raises:
             InputError: If the size differs from that of an earlier message with the same length and dtype.
@@ -169,7 +170,7 @@ class Codec(Settings, ABC):
             )
 
     def from_wire(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Call :meth:`decode`, in at least float32 if the codec is lossy, and cast the result to ``dtype``."""
+        """Decode a received payload to ``[..., length]`` in ``dtype``, computing in at least float32 if lossy."""
         inner = dtype if self.lossless(dtype) else torch.promote_types(dtype, torch.float32)
         if payload:
             noise = _move_noise(noise, payload[0].device)
@@ -181,7 +182,7 @@ class Codec(Settings, ABC):
         return {}
 
     def _reuse_shapes(self, options: object, inputs: Payload, call: Callable[[], Payload]) -> Payload:
-        """Return ``call()``. For meta inputs, cache the output shapes, which every layer of a dry run repeats."""
+        """Return ``call()``. For meta ``inputs`` of shapes seen before, skip it and reuse the cached output shapes."""
         if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
             return call()
         key = options, *((x.shape, x.dtype) for x in inputs)
@@ -245,13 +246,13 @@ class Codec(Settings, ABC):
         return f"{self.name}({', '.join(settings)})" if settings else self.name
 
     def as_text(self) -> str:
-        """Return :attr:`label`, with the import path in place of the name for a user-defined class."""
+        """Return the string that recreates this codec: its name or a user class's import path, and its settings."""
         cls = type(self)
         name = self.name if cls in dict(codecs.items()).values() else get_import_path(cls)
         return f"{name}{self.label.removeprefix(self.name)}"
 
     def round_trip(self, x: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Encode and then decode the messages ``x``. Each call of ``noise()`` must restart the same stream."""
+        """Return ``x`` as a receiver sees it, encoded and decoded. Each ``noise()`` must restart one random stream."""
         restart = noise or (lambda: silent)
         return self.from_wire(self.to_wire(x, restart()), x.shape[-1] if x.ndim else 1, x.dtype, restart())
 
@@ -290,12 +291,12 @@ def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> Coding
 
 
 def silent(shape: Sequence[int]) -> Tensor:
-    """A noise source that raises if called, for codecs that declare ``random = "no"``."""
+    """Raise AssertionError. This replaces the random number source of codecs that declare themselves deterministic."""
     raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
 
 
 def _move_noise(noise: Noise, device: torch.device) -> Noise:
-    """Return a noise source that delivers the samples of ``noise`` on ``device``."""
+    """Wrap the random number source ``noise`` so that it returns its samples on ``device``."""
 
     def draw(shape: Sequence[int], drawn_on: torch.device) -> Tensor:
         samples = draw_on_device(noise, shape, drawn_on)
@@ -307,7 +308,7 @@ def _move_noise(noise: Noise, device: torch.device) -> Noise:
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:
-    """Return the bytes of a payload per worker, where ``copies`` is the number of workers stacked in it."""
+    """Return one worker's bytes of the encoded tensors ``payload``, which hold the data of ``copies`` workers."""
     total = sum(part.numel() * part.element_size() for part in payload)
     assert total % copies == 0, "stacked workers have equal payloads"
     return total // copies

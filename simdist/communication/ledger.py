@@ -77,7 +77,7 @@ class LedgerEntry:
 
 
 class _Rows(NamedTuple):
-    """Consecutive rows of one step, with their (start, end) times in seconds or a function that yields the times."""
+    """Consecutive logged transfers of one step, with their (start, end) seconds or a function that yields those."""
 
     step: int
     entries: Sequence[LedgerEntry]
@@ -85,7 +85,7 @@ class _Rows(NamedTuple):
 
 
 class Ledger:
-    """A record of all communication in a run. Identical steps share their entries, so recording is cheap.
+    """A run's communication log, with one row per collective or message. Identical steps share their row objects.
 
     Args:
         plans: maps a step's operations to the algorithm of each process group, for each of its collectives in order.
@@ -96,7 +96,7 @@ class Ledger:
         self.change_mesh(mesh, plans)
 
     def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
-        """Count the following steps on ``mesh`` with the algorithms ``plans``; earlier rows stay as they are."""
+        """Log later steps for a new device mesh, whose collective algorithms ``plans`` selects. Earlier rows stay."""
         self.mesh = mesh
         self._plans = plans
         self._first_part = len(self._parts)
@@ -153,7 +153,7 @@ class Ledger:
         return tuple(entries)
 
     def _look_up(self, ops: StepOps) -> tuple[tuple[LedgerEntry, ...], int]:
-        """Return a step's entries and their total bytes."""
+        """Return the log entries of a training step's collectives and their total bytes, cached by ``ops``."""
         # Hashing a step is expensive, and consecutive steps are usually the same object.
         if self._latest is None or self._latest[0] is not ops:
             known = self._steps.get(ops)
@@ -173,7 +173,7 @@ class Ledger:
         self._parts.append(_Rows(step, entries, tuple(span for _, span in zip(entries, times, strict=True))))
 
     def defer_step(self, step: int, ops: StepOps, times: Callable[[], Iterable[tuple[float, float]]]) -> None:
-        """Like :meth:`add_step`, but ``times`` is called only if the times are read."""
+        """Log the collectives of a synchronous step, calling ``times`` for their (start, end) times only on demand."""
         self._parts.append(_Rows(step, self.list_entries(ops), times))
 
     def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
@@ -207,10 +207,10 @@ class Ledger:
         return sent
 
     def count_entries(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Return the entries of the current mesh in order of first use, each with the number of rows that share it.
+        """Return each distinct log entry since the last change of mesh, in order, with how often it was logged.
 
         Args:
-            occurrences: maps a step number to the number of times that its rows are counted; by default once.
+            occurrences: maps a step number to the number of times that its transfers are counted; by default once.
         """
         parts = self._parts[self._first_part :]
         repeats = Counter[int]()
@@ -225,7 +225,10 @@ class Ledger:
         return [(entry, rows[key]) for key, entry in distinct.items()]
 
     def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Like :meth:`count_entries`, but merge the entries that have the same :attr:`LedgerEntry.routing_key`."""
+        """Count the transfers logged since the last change of mesh, merging those that send identical messages.
+
+        ``occurrences`` maps a step number to how often its transfers are counted; by default once.
+        """
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
         for entry, rows in self.count_entries(occurrences):
             key = entry.routing_key
@@ -233,12 +236,12 @@ class Ledger:
         return list(groups.values())
 
     def iter_rows(self) -> Iterator[tuple[int, LedgerEntry, tuple[float, float]]]:
-        """Yield the step, the entry and the (start, end) time of each row."""
+        """Yield the training step, the log entry and the (start, end) seconds of each collective or message."""
         for step, entries, times in self._parts:
             yield from zip(repeat(step), entries, times() if callable(times) else times)
 
     def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
-        """Return the step of each row, the entries that the rows share, and each row's index into these entries."""
+        """Return each logged transfer's step, the distinct log entries, and each transfer's index into those."""
         rows = [entry for part in self._parts for entry in part.entries]
         entries = {id(entry): entry for entry in rows}
         index_of = {key: index for index, key in enumerate(entries)}
@@ -246,7 +249,7 @@ class Ledger:
         return steps, list(entries.values()), [index_of[id(entry)] for entry in rows]
 
     def columns(self) -> dict[str, list[object]]:
-        """Return the table by column, in the order of :data:`COLUMNS`."""
+        """Return the communication log as a list of values per column name, with one row per collective or message."""
         steps, entries, indices = self.index_rows()
         table: dict[str, list[object]] = {"step": list(steps)}
         for name in COLUMNS[1:-2]:
@@ -258,7 +261,7 @@ class Ledger:
         return table
 
     def sha256(self, prefix: str = "") -> str:
-        """Return the SHA-256 hex digest of ``prefix`` and all rows, excluding their timestamps."""
+        """Return the SHA-256 hex digest of ``prefix`` and all logged transfers, excluding their timestamps."""
         digest = hashlib.sha256(prefix.encode())
         texts: dict[int, bytes] = {}
         latest: Sequence[LedgerEntry] = ()

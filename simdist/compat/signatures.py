@@ -28,14 +28,14 @@ def _name_arguments(names: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
 
 def init_stack(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``init``, translating the legacy signature ``Stack(names, shape, rows, count, mesh, decay)``."""
+    """Call ``Stack``'s constructor ``init``, also accepting the old ``(names, shape, rows, count, mesh, decay)``."""
     if len(args) + len(kwargs) == 6:
         args, kwargs = (), vars(self.of(*args, **kwargs))
     init(self, *args, **kwargs)
 
 
 def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``init``, translating the legacy signature ``Assignment(stack, rule)``."""
+    """Call ``Assignment``'s constructor ``init``, also accepting earlier releases' arguments ``(stack, rule)``."""
     if len(args) + len(kwargs) == 2:
         kwargs = _name_arguments("stack rule", args, kwargs)
         args = (kwargs["stack"].names, kwargs["stack"].shape)
@@ -43,7 +43,10 @@ def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``Job``'s ``init``, translating old argument positions and the fields that became ``transforms``."""
+    """Call ``Job``'s constructor ``init``, also accepting the argument order of earlier releases.
+
+    The removed arguments ``gradient_rule`` and ``privacy`` are added to the job's gradient ``transforms``.
+    """
     if len(args) > 7 and isinstance(args[7], bool):
         args, kwargs = (
             args[:7],
@@ -58,9 +61,9 @@ def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``init``, translating the legacy seven-argument signature of ``UnitLayout``.
+    """Call ``UnitLayout``'s constructor ``init``, also accepting the seven arguments of earlier releases.
 
-    It was ``UnitLayout(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``.
+    They were ``(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``.
     """
     if len(args) + len(kwargs) == 7:
         from simdist.compute_types import FULL_RECOMPUTE
@@ -72,7 +75,7 @@ def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwargs: Any) -> None:
-    """Call ``Unit``'s ``init``, also accepting the removed ``activations`` argument by keyword or in sixth position."""
+    """Call ``Unit``'s constructor ``init``, also accepting the removed argument ``activations``, by name or sixth."""
     if len(args) == 6 and not isinstance(args[5], int):
         args, activations = args[:-1], args[-1]
     init(self, *args, **kwargs)
@@ -81,7 +84,7 @@ def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwarg
 
 
 def init_pass(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``init``, translating the legacy signature ``Pass(gathers, compute, reductions)``."""
+    """Call ``RecordedPass``'s constructor ``init``, also accepting the old ``(gathers, compute, reductions)``."""
     if len(args) == 3 and isinstance(args[2], list):
         args = (*args[:2], False, args[2])
     init(self, *args, **kwargs)

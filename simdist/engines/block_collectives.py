@@ -72,7 +72,7 @@ class BlockCollective(ABC):
         self.prepare()
 
     def record_descriptors(self, sent: PayloadSize) -> None:
-        """Record the collective for byte accounting and timing, given the size of each rank's input."""
+        """Store in ``ops`` this collective's records for counting bytes and time, given each rank's input size."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
@@ -98,7 +98,7 @@ class BlockCollective(ABC):
 
 
 class BlockAllReduce(BlockCollective):
-    """An all-reduce: inputs are encoded and summed, and the sum is encoded again for distribution."""
+    """An all-reduce for this process's workers: inputs are encoded and summed, and the sum is encoded again."""
 
     def prepare(self) -> None:
         for group_index, group in enumerate(self.groups):
@@ -106,11 +106,11 @@ class BlockAllReduce(BlockCollective):
             self.sums.append(self.start_sum(group, partial))
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
-        """Start adding the local ``partial`` sums to those of the other processes."""
+        """Start adding this process's ``partial`` sums, keyed by range of ranks, to those of the other processes."""
         return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
-        """Return the sum of the encoded inputs in each subtree of ``nodes``. The subtrees cover the local ``ranks``."""
+        """Encode and decode the inputs of the local ``ranks``, and sum them over each range of ranks in ``nodes``."""
         running = self.requests[self.local_position(group_index, ranks[0])].tensor
         if isinstance(running, RunningSum):
             self.record_descriptors(running.sent)
@@ -123,7 +123,7 @@ class BlockAllReduce(BlockCollective):
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Return each local rank's output, given the sum."""
+        """Return the output of each rank of ``group`` in this process, given the ``total`` over all its ranks."""
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
@@ -183,12 +183,12 @@ class BlockAllGather(BlockCollective):
         return result
 
     def combine(self, payloads: Sequence[Payload]) -> Any:
-        """Return the output, given the payloads of all ranks."""
+        """Decode the encoded shards of all ranks and concatenate them into the all-gather's output."""
         return torch.cat([self.decode_payload(x, rank) for rank, x in enumerate(payloads)], self.first.dim)
 
 
 class BlockPartsGather(BlockAllGather):
-    """An all-gather of :class:`FlatParts`, which saves the copies into and out of a flat buffer."""
+    """An all-gather of a list of vectors per rank, which avoids copying them into and out of one flat buffer."""
 
     def encode_input(self, number: int, place: int) -> Payload:
         parts = self.requests[self.local_position(number, place)].tensor.parts
@@ -278,7 +278,7 @@ class BlockBroadcast(BlockCollective):
 
 
 def _get_size(request: Collective) -> tuple[object, ...]:
-    """Return the shape, dtype and label, which all ranks must agree on. The label includes the encoding cost."""
+    """Return the shape, dtype and label (name, purpose, encoding cost) of a collective's input; ranks must agree."""
     return request.tensor.shape, request.tensor.dtype, request.label
 
 
@@ -301,7 +301,7 @@ class UnequalCollective:
 
     Args:
         parts: Maps the index of each process group that has local workers to the group's collective and to the
-            positions of those workers in the block.
+            positions of those workers within this process.
         count: The number of process groups on the mesh axis.
 
     Attributes:
@@ -322,7 +322,7 @@ class UnequalCollective:
         self.ops = tuple(map(join_groups, zip(*by_group, strict=True)))
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """See :meth:`BlockCollective.answers`."""
+        """Return each local worker's output, given the tensors that ``arrived`` from each other process."""
         outputs: dict[int, Tensor] = {}
         for part, positions in self._parts:
             outputs.update(zip(positions, part.answers(arrived), strict=True))
@@ -350,7 +350,7 @@ class LocalGroups:
             ]
 
     def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
-        """Start one collective of equal size in all groups, given each local worker's request in worker order."""
+        """Start a collective of the same size in all process groups, given each local worker's call in order."""
         axis = requests[0].axis.name
         if axis not in self._by:
             raise ProgramError(f"got a collective on the subgroup {axis}; expected a schedule with uniform = False")
@@ -361,7 +361,7 @@ class LocalGroups:
     def start_by_group(
         self, requests: Sequence[Collective], coder: RequestCodec
     ) -> BlockCollective | UnequalCollective:
-        """Like :meth:`start_collective`, but the size may differ between the groups."""
+        """Start a collective whose size may differ between process groups, given each local worker's call in order."""
         axis = requests[0].axis.name
         sizes = list(map(_get_size, requests))
         if sizes.count(sizes[0]) == len(sizes) or axis not in self._by:

@@ -1,4 +1,4 @@
-"""Values that the inline workers of one process share, so that memory does not grow with their number.
+"""Tensors that the workers of one process share, so that memory does not grow with their number.
 
 Every worker gathers the full parameters and computes full gradients. Kept separately, these take two model copies per
 worker. Instead, workers share one copy of the gathered parameters, and each adds its gradients to a running sum before
@@ -40,7 +40,7 @@ class FlatParts:
 
 @dataclass(eq=False)
 class RunningSum:
-    """The sum of the local ranks' inputs to one reduction, which each of those ranks passes in place of its input.
+    """The running sum of this process's inputs to one reduction, which its ranks pass instead of their own tensors.
 
     Attributes:
         shape: Shape of one rank's input.
@@ -55,7 +55,7 @@ class RunningSum:
     subtrees: dict[Subtree, Tensor]
 
     def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
-        """Add the summand of ``rank``; ranks must come in ascending order. ``owned`` allows overwriting summands."""
+        """Add the next ``rank``'s input to the sum, in ascending rank order. ``owned`` allows overwriting inputs."""
         *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
@@ -67,7 +67,7 @@ class RunningSum:
 
 
 def _list_subtrees(rank: int, group_size: int) -> list[Subtree]:
-    """Return the subtrees that contain ``rank``, from the whole group down to the rank alone."""
+    """Return the rank ranges that contain ``rank`` in a pairwise summation tree, from the root down to the leaf."""
     path = [(0, group_size)]
     while path[-1] != (rank, rank + 1):
         low, high = path[-1]
@@ -81,10 +81,10 @@ def _only_casts(codec: Codec | None) -> TypeGuard[Cast]:
 
 
 class BlockMemory:
-    """The shared values of one process's workers, valid until they issue their next requests.
+    """Gathered parameters and gradient sums that one process's workers share until their next collective.
 
     Args:
-        coder_for: Returns the codec of a request in the current step.
+        coder_for: Returns the encoder for a collective call in the current step.
     """
 
     def __init__(self, mesh: MeshShape, coder_for: Callable[[Any], RequestCodec]) -> None:
@@ -95,7 +95,7 @@ class BlockMemory:
         self._summed_bytes = 0
 
     def clear(self) -> None:
-        """Drop all references, so that values live only as long as the workers use them."""
+        """Drop the shared parameters and gradient sums, so that they live only as long as the workers use them."""
         self._sums.clear()
         self._results.clear()
         if self._summed_bytes >= _RELEASE_AFTER_BYTES:
@@ -110,13 +110,13 @@ class BlockMemory:
         return result
 
     def join_parts(self, parts: Sequence[Tensor], request: AllGather) -> FlatParts | None:
-        """Return ``parts`` as the input of ``request``, or None if its codec cannot encode them separately."""
+        """Wrap the vectors ``parts`` as one all-gather input without copying; None if encoding needs a flat buffer."""
         codec = self._coder_for(request).codec
         separable = codec is None or _only_casts(codec)
         return FlatParts(parts) if separable and len({x.dtype for x in parts}) == 1 else None
 
     def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
-        """Return the partial sum that the worker's input is added to first, so that the caller can add to it in place.
+        """Return a partial sum of earlier ranks' inputs to a reduction, to which ``worker`` can add its own in place.
 
         Returns None if there is no such sum yet, or if the codec could change the input.
         """

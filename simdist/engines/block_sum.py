@@ -47,7 +47,7 @@ class BlockGroup:
         }
 
     def list_subtrees(self, ranks: range) -> list[Subtree]:
-        """Return the largest subtrees of the group's sum that together cover ``ranks``."""
+        """Split ``ranks`` into the fewest ranges that are whole subtrees of the group's pairwise summation tree."""
         return covering_subtrees(0, self.size, ranks.start, ranks.stop)
 
 
@@ -62,19 +62,19 @@ def ranks_in_block(members: Sequence[int], block: range) -> range:
 
 
 class _Share(NamedTuple):
-    """The part of a sliced sum that one process holds at one level: the sum over ``ranks`` of a slice ``elements``."""
+    """One process's part of a sum that is spread over processes: the slice ``elements``, summed over ``ranks``."""
 
     ranks: range
     elements: range
 
     def intersect(self, upper: _Share) -> range:
-        """Return the elements that this share contributes to the share ``upper`` of the next level."""
+        """Return the element indices that this partial sum contributes to ``upper``, a sum over more ranks."""
         if self.ranks.start not in upper.ranks:
             return range(0)
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
 
     def cut(self, x: Tensor, elements: range) -> Tensor:
-        """Return a view of ``elements`` in ``x``, the flat tensor that holds this share's elements."""
+        """Return a view of the global indices ``elements`` in ``x``, which holds only this process's slice of a sum."""
         return x.narrow(0, elements.start - self.elements.start, len(elements))
 
 
@@ -88,7 +88,7 @@ class BlockSum:
     """One sum over a process group, completed in rounds of messages from each process's sum over its own ranks.
 
     Args:
-        partial: The sums of the subtrees that cover the local ranks, in order.
+        partial: The sums over the ranges of local ranks that are subtrees of the pairwise summation tree, in order.
         dtype: The dtype of the result, which may differ from that of the partial sums.
         select: Returns the part of a partial sum that the given ranks need. By default, they need all of it.
 
@@ -117,7 +117,7 @@ class BlockSum:
             next(self._rounds)
 
     def receive(self, arrived: _Arrived) -> None:
-        """Take this round's tensors from those that ``arrived`` from each process, and prepare the next round."""
+        """Consume the partial sums that ``arrived`` from other processes, and prepare the next messages to them."""
         self.outgoing = {}
         self.incoming = {}
         try:
@@ -126,7 +126,7 @@ class BlockSum:
             self.is_complete = True
 
     def total(self) -> Tensor:
-        """Return the sum, or its selected part, once it is complete."""
+        """Return the sum over all ranks, or the part that the local ranks need, once all messages have arrived."""
         # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
         total = combine_subtree_sums(0, self._group.size, dict(self._partial)).to(self._dtype)
         self._partial = {(0, self._group.size): total}
@@ -145,7 +145,7 @@ class BlockSum:
         self._partial = own | remote
 
     def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
-        """Complete the sum by a reduce-scatter up through ``levels``, followed by an all-gather back down."""
+        """Sum across processes by reduce-scatters within ever larger groups (``levels``), then all-gathers back."""
         shape = next(iter(self._partial.values())).shape
         # Slices of a contiguous tensor are views, so the messages take no memory of their own.
         self._partial = {node: x.contiguous().view(-1) for node, x in self._partial.items()}
@@ -157,7 +157,10 @@ class BlockSum:
         self._partial = {(0, self._group.size): total.view(shape)}
 
     def _reduce_scatter(self, lower: _Level, upper: _Level) -> Generator[None, _Arrived, None]:
-        """Replace the partial sums of this process's share in ``lower`` by those of its share in ``upper``."""
+        """Run one reduce-scatter of a hierarchical all-reduce among processes, replacing the local partial sums.
+
+        ``lower`` and ``upper`` give the ranks and elements that each process has summed before and after it.
+        """
         group = self._group
         held = lower[group.me]
         spec = TensorSpec.of(next(iter(self._partial.values())))
@@ -177,7 +180,10 @@ class BlockSum:
         self._partial = {node: combine_subtree_sums(*node, sums) for node in group.list_subtrees(upper[group.me].ranks)}
 
     def _all_gather(self, total: Tensor, upper: _Level, lower: _Level) -> Generator[None, _Arrived, Tensor]:
-        """Return the elements of this process's share in ``lower``, given the ``total`` of its share in ``upper``."""
+        """Run one all-gather of a hierarchical all-reduce, and return this process's now larger slice of the sum.
+
+        ``upper`` and ``lower`` give each process's slice before and after it. ``total`` is the local slice before.
+        """
         me = self._group.me
         held = upper[me]
         sources = {block: part for block, share in upper.items() if (part := lower[me].intersect(share))}
@@ -191,7 +197,10 @@ class BlockSum:
 
 
 def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
-    """Return the levels of a sliced sum (processes, machines, whole group), or [] if slicing saves too little."""
+    """Plan a hierarchical all-reduce of tensors like ``sample``, or return [] if it would save too few bytes.
+
+    Each level (process, machine, whole group) maps every process to the ranks and the slice of elements that it sums.
+    """
     ranks = dict(sorted({group.me: group.local, **group.others}.items()))
     count = len(ranks)
     length = sample.numel()

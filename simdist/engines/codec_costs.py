@@ -40,7 +40,7 @@ class PayloadSize:
 def phase_costs(
     codec: Codec, request: Collective, sent: PayloadSize, passes: torch.dtype | None = None
 ) -> Sequence[tuple[CodingCost | None, CodingCost | None]]:
-    """Return each rank's (encode, decode) cost for every collective that implements ``request``.
+    """Return a rank's (encode, decode) compute cost for each of the one or two collectives that carry out a call.
 
     In a broadcast all ranks are charged for encoding, although only the root sends. Sums that the collective performs
     natively in the wire dtype are not charged here.

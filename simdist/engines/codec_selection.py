@@ -1,4 +1,4 @@
-"""Selection of the codec for each kind of payload, and timing records for requests that need no codec."""
+"""Selection of the codec for each kind of tensor sent, and timing records for operations that need no codec."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ _PACKED = Packed()
 
 @dataclass(frozen=True)
 class WireCodecs:
-    """The codec that a run uses for each kind of payload: parameters, gradients, low-rank factors and statistics.
+    """The codec that a run uses for each kind of tensor sent, such as parameters, gradients or low-rank factors.
 
     Attributes:
         names: Maps each payload kind to the name of its codec.
         seed: Seed for codecs with stochastic rounding.
-        computes: Compute dtype of forward and backward, or None for the run's dtype. If the wire has this dtype,
+        computes: Compute dtype of forward and backward, or None for the run's dtype. If tensors are sent in this dtype,
             decoding parameters and encoding gradients cost nothing.
     """
 
@@ -55,7 +55,7 @@ class WireCodecs:
 
     @classmethod
     def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> WireCodecs:
-        """Build from the ``wire.*`` settings, which map payload kinds to codec names or import paths."""
+        """Build from ``names``, which maps each kind of tensor sent, such as ``grads``, to a codec's name or path."""
         return cls(dict(names), seed, computes)
 
     @cached_property
@@ -71,18 +71,18 @@ class WireCodecs:
         return {"names": dict(self.names), "seed": self.seed, "computes": self.computes}
 
     def codec(self, label: Label) -> Codec | None:
-        """Return the codec for a transfer, or None for diagnostics, which are sent unencoded."""
+        """Return the codec for the transfer with this label, or None if it only serves metrics and is not encoded."""
         if label.free:
             return None
         return _PACKED if label.wire == "packed" else self.codecs[self.select_kind(label)]
 
     def select_kind(self, label: Label) -> str:
-        """Return the payload kind whose codec applies to a transfer."""
+        """Return the kind of tensor that a transfer sends, such as ``params`` or ``grads``, which selects its codec."""
         outer = label.wire == "grads" and label.purpose in OUTER_PURPOSES and "outer" in self.names
         return "outer" if outer else label.wire
 
     def coder(self, request: Collective, step: int) -> RequestCodec:
-        """Return the :class:`RequestCodec` that encodes and decodes the tensors of ``request`` in ``step``."""
+        """Return the object that encodes and decodes the tensors of one collective call in training step ``step``."""
         passes = self.computes if request.label.purpose in PASS_PURPOSES else None
         return RequestCodec(self.codec(request.label), request, self.seed, step, passes, self._descriptors)
 
@@ -97,7 +97,7 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Convert a compute, sleep or async-handle request to the tensor-free record that the timing simulation uses."""
+    """Convert a worker's computation, sleep or async-handle event to a tensor-free record for the time simulation."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(
@@ -125,7 +125,7 @@ def describe_local(request: Request) -> ComputeOp | SleepOp:
 
 
 def format_request(request: Request) -> str:
-    """Return a short description of a request for error messages."""
+    """Describe a worker's collective or other operation in a few words, for error messages."""
     if isinstance(request, COLLECTIVES):
         shape = tuple(getattr(request.tensor, "shape", ()))
         name = request.label.tensor or "unnamed"

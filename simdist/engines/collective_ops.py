@@ -20,7 +20,7 @@ Subtree = tuple[int, int]
 
 
 def split_subtree(low: int, high: int) -> int:
-    """Return the rank at which the summation tree splits ``[low, high)``.
+    """Return the rank at which a pairwise summation tree splits the ranks ``[low, high)`` into two subtrees.
 
     The size of the left subtree is the largest power of two below ``high - low``.
 
@@ -32,7 +32,7 @@ def split_subtree(low: int, high: int) -> int:
 
 
 def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
-    """Sum tensors in pairwise-tree order. A single tensor is returned unchanged."""
+    """Sum tensors by repeatedly adding adjacent pairs, which fixes the rounding. A single tensor is returned as is."""
     level = list(values)
     while len(level) > 1:
         paired = [level[i] + level[i + 1] for i in range(0, len(level) - 1, 2)]
@@ -41,7 +41,7 @@ def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
 
 
 def stacked_sum(x: Tensor, axis: int) -> Tensor:
-    """Sum over a leading worker axis in pairwise-tree order, keeping the axis with size one."""
+    """Sum over the worker dimension ``axis`` by repeatedly adding adjacent pairs, keeping it with size one."""
     while x.shape[axis] > 1:
         even = x.shape[axis] // 2 * 2
         pairs = x.narrow(axis, 0, even).unflatten(axis, (-1, 2))
@@ -65,7 +65,7 @@ def covering_subtrees(low: int, high: int, first: int, last: int) -> list[Subtre
 
 
 def combine_subtree_sums(low: int, high: int, partial: dict[Subtree, Tensor]) -> Tensor:
-    """Complete the tree sum over ``[low, high)`` from subtree sums that together cover all of its ranks."""
+    """Return the pairwise sum over ranks ``[low, high)``, given ``partial`` sums over rank ranges that cover them."""
     if (low, high) in partial:
         return partial[low, high]
     middle = split_subtree(low, high)
@@ -73,7 +73,7 @@ def combine_subtree_sums(low: int, high: int, partial: dict[Subtree, Tensor]) ->
 
 
 class TreeSum:
-    """A streaming pairwise-tree sum over ranks that are added in consecutive chunks.
+    """A pairwise sum of one tensor per rank, accumulated a few consecutive ranks at a time to save memory.
 
     It stores one partial sum per tree level. The result is bitwise equal to :func:`stacked_sum` for any chunking.
 
@@ -86,7 +86,7 @@ class TreeSum:
         self.waiting: dict[Subtree, Tensor] = {}
 
     def add(self, values: Tensor) -> None:
-        """Add the values of the next ranks, ``[chunk_size, ...]``."""
+        """Add the tensors of the next consecutive ranks, stacked as ``[ranks, ...]``, to the running sum."""
         first = max((high for _, high in self.waiting), default=0)
         for low, high in covering_subtrees(0, self.members, first, first + len(values)):
             rows = values[low - first : high - first]

@@ -1,4 +1,4 @@
-"""Engines for lockstep programs, in which all workers issue the same collectives and compute in the same order."""
+"""Engines that run the simulated workers when all of them issue the same collectives and compute in the same order."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ StepGate = Callable[[int], bool]
 
 
 class BaseEngine(ABC):
-    """Base class for engines, which host workers in this process or in others.
+    """Base class for engines, which run the simulated workers' training code in this process or in others.
 
     Use it as a context manager. Exiting the context releases all resources.
 
@@ -45,7 +45,7 @@ class BaseEngine(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Create the workers and their initial states.
+        """Create the simulated workers and their initial training states, such as parameters and optimizer state.
 
         Raises:
             InputError: If the worker processes cannot be started, for example without a reachable Ray cluster or a GPU.
@@ -86,7 +86,7 @@ class Engine(BaseEngine):
 
     @abstractmethod
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
-        """Run steps ``first`` to ``last`` inclusive and yield the outcome of each.
+        """Run training steps ``first`` to ``last`` inclusive, and yield each one's metrics and record of operations.
 
         Args:
             may_begin: Called before each step. Once it returns False, steps in progress finish and no new ones start.
@@ -97,30 +97,30 @@ class Engine(BaseEngine):
 
     @abstractmethod
     def save(self) -> Iterator[SerializedBlock]:
-        """Yield the serialized worker states after the last completed step, one process's workers at a time.
+        """Yield the workers' serialized training states after the last completed step, one process at a time.
 
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
 
     def write(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Write the states from :meth:`save` to ``folder``, and return where each range of workers is stored."""
+        """Checkpoint the workers' training states to ``folder``, and return where each range of workers is stored."""
         return write_blocks(folder, self.save())
 
     @abstractmethod
     def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
-        """Restore the states that :meth:`save` produced after ``step``.
+        """Load the workers' training states from ``parts``, a checkpoint that was taken after step ``step``.
 
         Call this after :meth:`start` and before the first step.
 
         Raises:
-            InputError: If the states were saved by a different program or kind of engine.
+            InputError: If the states were saved by different training code or kind of engine.
         """
 
     @property
     @abstractmethod
     def intact_after(self) -> int | None:
-        """The step whose worker states :meth:`save` can still write after a failure, or None if the states are lost."""
+        """The last completed step, if it can still be checkpointed after a failure; None if worker state is lost."""
 
     @abstractmethod
     def parameters(self) -> dict[str, Tensor]:
@@ -128,7 +128,7 @@ class Engine(BaseEngine):
 
 
 class LocalEngine(Engine):
-    """An engine that runs all workers in lockstep in the current process."""
+    """An engine that runs all workers in the current process, advancing them together from collective to collective."""
 
     def __init__(
         self, program: Program, workers: list[Worker], resolver: Resolver, hold: PacingCallback | None
@@ -181,7 +181,7 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full model parameters of each worker that has them; for stacked workers, those of the first."""
+        """Return each worker's full model parameters, if it has any; only the first's if workers run as one batch."""
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
 

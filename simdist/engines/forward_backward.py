@@ -92,7 +92,10 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
 
 
 def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, parts: Sequence[Tensor] = ()) -> Tensor:
-    """Build :attr:`BackwardResult.loss` from ``loss``, the gradients ``reached`` and micro-batch losses ``parts``."""
+    """Append a 0 or 1 to ``loss`` for whether each possibly unused parameter has a gradient in ``reached``.
+
+    If ``objective`` asks for it, the number of micro-batch losses in ``parts`` that had no labels follows.
+    """
     if not objective.tracked_params:
         return loss
     flags = [float(name in reached) for name in objective.tracked_params]

@@ -43,7 +43,7 @@ class InlineOps(SingleWorkerOps):
     """Gradient computation and evaluation for one worker that runs as its own coroutine.
 
     Args:
-        memory: Values shared with the other workers of this process, or None if they do not run in lockstep.
+        memory: Tensors shared with this process's other workers, or None if workers issue different collectives.
     """
 
     def __init__(self, index: int, count: int, memory: BlockMemory | None = None) -> None:
@@ -97,7 +97,7 @@ class InlineOps(SingleWorkerOps):
 
 
 def inline_worker(mesh: MeshShape, index: int, seed: int, memory: BlockMemory | None = None) -> Worker:
-    """Create the :class:`Worker` handle for worker ``index``."""
+    """Create the handle through which simulated worker ``index`` issues collectives and computes gradients."""
 
     def axis(name: str) -> Axis:
         size = mesh.size(name)

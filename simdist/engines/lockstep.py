@@ -1,4 +1,4 @@
-"""The lockstep loop, which advances all worker coroutines of a process together and records their requests.
+"""The loop that advances all worker coroutines of a process together and records their collectives and compute.
 
 Workers advance one *wave* at a time. A wave is a set of collectives and computations that are issued together. Every
 process of a run executes this loop independently. Processes synchronize only through :meth:`Exchange.swap`, so
@@ -50,10 +50,10 @@ class Resolver(ABC):
 
     @abstractmethod
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        """Execute each worker's concurrent requests; return each worker's results and the timing records.
+        """Execute the operations that each worker awaits at once; return each worker's results and timing records.
 
-        The records omit diagnostics. They are grouped into consecutive phases, since a collective may be implemented as
-        two collectives in a row.
+        The records omit collectives that only serve metrics. They are grouped into consecutive phases, since a
+        collective may be implemented as two collectives in a row.
         """
 
     def finish(self) -> None:  # noqa: B027 - not abstract: a single block needs no barrier
@@ -64,12 +64,12 @@ class Resolver(ABC):
         """
 
     def wave_header(self, wave: Wave) -> WaveHeader:
-        """Return a header that identifies the requests in ``wave``, to check that all processes issue the same ones."""
+        """Identify the concurrent operations ``wave`` by step, position and kind, to detect diverging processes."""
         return WaveHeader(self.step, self.wave, [_kind(request) for request in wave])
 
 
 def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
-    """Transpose per-request lists of operations into phases: all first operations, then all second operations."""
+    """Regroup each call's consecutive timing records into concurrent sets: all first records, then all second ones."""
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
 
@@ -77,7 +77,10 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
 def resolve_wave(
     wave: Wave, execute: Callable[[Collective], tuple[Any, Sequence[CollectiveOp]]]
 ) -> tuple[list[tuple[Any, ...]], StepOps]:
-    """Resolve the wave of a process's only coroutine. ``execute`` returns a collective's result and timing records."""
+    """Execute the concurrent operations ``wave`` of a process that runs all of its workers as one coroutine.
+
+    Returns their results and timing records. ``execute`` computes both for one collective.
+    """
     results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
         execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
     ]
@@ -118,7 +121,7 @@ class BlockResolver(Resolver):
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
-        """Check that all workers issued the same requests, and regroup them by request instead of by worker."""
+        """Check that all workers issued the same operations, and regroup these by operation instead of by worker."""
         first = waves[0]
         for position, wave in enumerate(waves):
             if not _are_alike(wave, first):
@@ -145,7 +148,7 @@ class PendingCollective(Protocol):
 def exchange_collectives(
     exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader, sums: Sequence[BlockSum] = ()
 ) -> dict[int, Iterator[Tensor]]:
-    """Exchange the tensors of one wave: complete ``sums``, and return the tensors received for ``parts``, by process.
+    """Exchange tensors with other processes to complete ``sums``; return those received for the collectives ``parts``.
 
     Each round sends one message per pair of processes. Only large sums need more than one round.
     """
@@ -173,7 +176,7 @@ def _swap_tensors(
 
 
 def _kind(request: Request) -> str:
-    """Describe a request without its shape, which can differ between processes whose workers are stacked."""
+    """Describe a worker's operation for comparison across processes, without its shape, which may differ among them."""
     if isinstance(request, COLLECTIVES):
         label = request.label
         return f"{COLLECTIVE_NAMES[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
@@ -181,7 +184,7 @@ def _kind(request: Request) -> str:
 
 
 def _signature_getter(kind: type) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a getter for the fields of a request type that must match on all lockstep workers."""
+    """Return a getter for the fields of the operation class ``kind`` that must be equal on all workers."""
     names = [part.name for part in fields(kind) if part.name not in ("axis", "tensor")]
     if kind in COLLECTIVES:
         names.append("axis.name")
@@ -198,7 +201,7 @@ def _signature(request: Request) -> tuple[Any, ...]:
 
 
 def _are_alike(wave: Wave, other: Wave) -> bool:
-    """Return whether two workers' requests are equal, apart from the tensor sizes and encoding costs of collectives."""
+    """Return whether two workers issued the same operations, ignoring collectives' tensor sizes and encoding costs."""
     if list(map(_signature, wave)) == list(map(_signature, other)):
         return True
     return [_signature(_omit_costs(one)) for one in wave] == [_signature(_omit_costs(one)) for one in other]
@@ -212,7 +215,7 @@ def _omit_costs(request: Request) -> Request:
 
 @dataclass
 class StepOutcome:
-    """The result of one training step: a tensor-free record of its operations, its metrics and diagnostic rows."""
+    """The result of one training step: a tensor-free record of its operations, its metrics and its diagnostics."""
 
     step: int
     ops: StepOps
@@ -221,7 +224,7 @@ class StepOutcome:
 
 
 class LockstepBlock:
-    """The workers of one process with their states, and the loop that runs them through a step in lockstep."""
+    """One process's workers and training states, and the loop that advances them together through each collective."""
 
     def __init__(
         self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: PacingCallback | None = None
@@ -238,12 +241,12 @@ class LockstepBlock:
 
     @property
     def intact(self) -> bool:
-        """Whether ``states`` are still valid. False if a step failed after it began to update them in place."""
+        """Whether the workers' training states are valid. False if a step failed while updating them in place."""
         return self._donation is None or not self._donation.used
 
     @trap_exit(ProgramError)
     def start(self) -> None:
-        """Create the workers' initial states."""
+        """Create the workers' initial training states, such as parameters and optimizer state."""
         raise_allocator_thresholds()
         self.states, ops = self._drive([self.program.start(worker) for worker in self.workers])
         if any(ops):
@@ -252,7 +255,7 @@ class LockstepBlock:
             )
 
     def step(self, step: int) -> StepOutcome:
-        """Run one step on all workers."""
+        """Run one training step on this process's workers, and return its metrics and record of operations."""
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()
@@ -271,7 +274,7 @@ class LockstepBlock:
         return StepOutcome(step, ops, report, observations)
 
     def save(self, workers: range) -> bytes:
-        """Serialize the worker states after the last completed step.
+        """Serialize the training states of this process's workers after the last completed step, for a checkpoint.
 
         Args:
             workers: The indices of this process's workers.
@@ -282,7 +285,7 @@ class LockstepBlock:
         return SavedBlock(workers, self._form, [to_plain(state) for state in self.states]).to_bytes()
 
     def restore(self, blocks: Sequence[Archive], workers: range, step: int) -> None:
-        """Restore saved states. Call :meth:`start` first, because the initial states serve as templates.
+        """Load the workers' training states from a checkpoint. Call :meth:`start` first, to create their templates.
 
         Args:
             blocks: The serialized parts of one checkpoint. Only those that contain this process's workers are required.
@@ -290,7 +293,7 @@ class LockstepBlock:
             step: The step after which the states were saved.
 
         Raises:
-            InputError: If the checkpoint belongs to different workers or a different program.
+            InputError: If the checkpoint belongs to different workers or different training code.
         """
         saved = select_saved_states(blocks, workers, self._form, find_device(self.states))
         try:
@@ -310,7 +313,7 @@ class LockstepBlock:
         return self.workers[0].ops.plain(self.list_parameters()[0])
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full model parameters as seen by each of this process's workers, or once if they are stacked."""
+        """Return the full model parameters as each local worker sees them, or once if workers run as one batch."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )
@@ -320,7 +323,7 @@ class LockstepBlock:
     def _drive(
         self, programs: Sequence[Coroutine[Any, Any, Any]], hold: PacingCallback | None = None
     ) -> tuple[list[Any], StepOps]:
-        """Run one coroutine per worker to completion, executing their requests each time that all have suspended."""
+        """Run one coroutine per worker to completion, executing the collectives that they await whenever all wait."""
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []
         try:
@@ -353,7 +356,7 @@ class LockstepBlock:
 
 
 def to_python_scalar(value: Any) -> Any:
-    """Convert a metric tensor to a float by taking its mean, since it may hold one value per stacked worker.
+    """Convert a metric tensor to a float by taking its mean, since it may hold one value per simulated worker.
 
     Meta tensors, as in a dry run, become None. Values that are not tensors are returned unchanged.
     """

@@ -1,4 +1,4 @@
-"""Application of a codec to a request's tensors: splitting into messages, encoding, decoding and reassembly.
+"""Application of a codec to a collective's tensors: splitting into messages, encoding, decoding and reassembly.
 
 The first ``lead`` dimensions of a tensor index workers (none for a single worker; replicas and shards if workers are
 stacked), and the rest are one worker's message. The noise of stochastic codecs is seeded by (seed, step, transfer
@@ -55,12 +55,12 @@ class GroupRanks:
 
 @dataclass(frozen=True)
 class RequestCodec:
-    """A codec bound to one collective request. If ``codec`` is None (diagnostics), tensors pass through unchanged.
+    """The encoder and decoder of one collective call's tensors. With ``codec`` None, they pass through unchanged.
 
     Attributes:
         passes: The compute dtype in which gathered parameters are consumed and scattered gradients are produced, or
             None for the dtype of the input.
-        cache: Timing records shared by all requests of a run, since most requests recur in every step.
+        cache: Timing records shared by all collective calls of a run, since most recur in every step.
     """
 
     codec: Codec | None
@@ -73,7 +73,7 @@ class RequestCodec:
     # -- reductions -------------------------------------------------------------------------------------------------
 
     def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
-        """Return each worker's summand, encoded and then decoded to the accumulation dtype, and its payload size."""
+        """Return each worker's input to a reduction, encoded and decoded to the summation dtype, and its sent size."""
         if self.codec is None:
             return x, _sent(x, (x,), members)
         dtype = self.codec.sum_dtype(x.dtype)
@@ -127,7 +127,7 @@ class RequestCodec:
         )
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Reassemble messages ``[*workers, messages, length]`` into the ``shape`` that they were split from."""
+        """Reassemble decoded slices ``[*workers, slices, length]`` into the ``shape`` of the reduction's input."""
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim = self.request.dim
@@ -158,7 +158,7 @@ class RequestCodec:
         return slices
 
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
-        """Encode each worker's tensor. ``slices`` dimensions after the worker dimensions index separate messages."""
+        """Encode each worker's tensor for sending. ``slices`` dimensions after the workers' index separate messages."""
         if self.codec is None:
             return (x,)
         return encode_messages(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
@@ -220,7 +220,7 @@ class RequestCodec:
 
     @property
     def phases(self) -> tuple[str, ...]:
-        """The names of the consecutive collectives that implement the request."""
+        """The collectives that carry out this call; an encoded all-reduce may be an all-to-all and an all-gather."""
         if self.codec is None:
             return ()
         if self.takes_one_hop:
@@ -233,7 +233,7 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return a timing record for each collective that implements the request, given one worker's input size."""
+        """Return a timing record for each collective that carries out this call, given one worker's input size."""
         if self.codec is None:
             return ()
         request = self.request
@@ -276,7 +276,7 @@ class RequestCodec:
 
 
 def encode_messages(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:
-    """Encode ``x``, whose first ``lead`` dimensions index messages."""
+    """Encode ``x`` with ``codec``, as one separate message for each index of its first ``lead`` dimensions."""
     if codec.pointwise:
         return codec.to_wire(x, noise)
     return codec.to_wire(x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1), noise)

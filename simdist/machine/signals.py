@@ -57,7 +57,7 @@ def install_signal_handlers() -> None:
 
 @contextmanager
 def handle_signals() -> Iterator[None]:
-    """Raise KeyboardInterrupt on exit if a signal arrived in the context, even if the body caught or deferred it.
+    """Raise KeyboardInterrupt on exit if Ctrl-C, SIGTERM or SIGHUP arrived, even if the body caught or deferred it.
 
     In a Python API call, the outermost context temporarily replaces the program's signal handlers, and clears the
     request to stop on exit.
@@ -83,14 +83,14 @@ def handle_signals() -> Iterator[None]:
 
 @contextmanager
 def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator[None]:
-    """Within :func:`handle_signals`, let the first signal only call ``notify`` with its name instead of raising."""
+    """Let the first Ctrl-C, SIGTERM or SIGHUP only call ``notify`` with its name. Use within :func:`handle_signals`."""
     with _set_deferral(notify):
         yield
 
 
 @contextmanager
 def allow_signals() -> Iterator[None]:
-    """Suspend :func:`defer_signals` for long work with nothing to save. A pending signal raises KeyboardInterrupt."""
+    """Let a new or deferred stop signal raise KeyboardInterrupt at once, during long work that has nothing to save."""
     with _set_deferral(None):
         raise_if_interrupted()
         yield

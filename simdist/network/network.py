@@ -39,7 +39,7 @@ _recent_routings = deque[tuple[object, _Routing]](maxlen=4)
 
 
 class IntraHostLinks:
-    """The internal links of all hosts that run more than one worker.
+    """The simulated links between workers on the same machine (such as NVLink), for all hosts with several workers.
 
     Depending on the settings, a host has per-worker links, one shared link, both or neither.
 
@@ -197,7 +197,7 @@ class Network:
 
     @property
     def varies(self) -> bool:
-        """Whether any capacity changes with time."""
+        """Whether the bandwidth of any link changes over simulated time."""
         return self.sharing.varies
 
     def route(self, source: int, target: int) -> Route:

@@ -56,9 +56,9 @@ class GroupShape(NamedTuple):
 
 
 class Collectives(Settings, ABC):
-    """Base class of ``network.collectives`` values: a fixed algorithm, or a rule that selects one per collective.
+    """Base class of the setting that picks collective algorithms: a fixed one, or a selector such as NCCL's.
 
-    Pydantic fields of a subclass are its user settings.
+    A scenario sets it as ``network.collectives``. Pydantic fields of a subclass are its user settings.
 
     Attributes:
         name: the name used in ``network.collectives``.
@@ -74,10 +74,10 @@ class Collectives(Settings, ABC):
 
     @property
     def meets(self) -> float | None:
-        """The assumed skew between the workers' start times in seconds, or None if sends start at once.
+        """Tolerance in seconds for matching sends with receives, or None if sends do not wait for the receiver.
 
         If it is not None, a point-to-point send waits until the matching receive is posted
-        (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the skew count as simultaneous.
+        (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the tolerance count as simultaneous.
         """
         return None
 
@@ -103,10 +103,10 @@ class Plan(Collectives):
 
     @abstractmethod
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
-        """Return the number of bytes that each rank sends, computed in closed form."""
+        """Return the number of bytes that each of the ``members`` ranks sends in the collective ``op``."""
 
     def rounds(self, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-        """Return the rounds of messages of a collective as (round, repeat count) pairs.
+        """Return the messages of a collective as (messages sent concurrently, times repeated) pairs, in order.
 
         A single rank needs no rounds. Empty messages, which occur when the payload has fewer bytes than the group has
         ranks, are kept because they still incur latency.
@@ -124,7 +124,7 @@ class Plan(Collectives):
         return 1
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
-        """Return the timing model of a fully pipelined collective, or None if it is timed round by round.
+        """Return a timing model in which data flows without barriers, or None to time each round of messages in turn.
 
         The model affects only the duration. Byte counts always come from :meth:`phases`.
         """
@@ -156,7 +156,7 @@ collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
 def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
-    """Raise InputError unless a user-defined algorithm's ``sent()`` equals the bytes that its ``phases()`` move.
+    """Raise InputError if a user's collective algorithm reports other byte counts than its messages add up to.
 
     Built-in algorithms are skipped because the test suite checks this invariant for them.
     """
@@ -186,7 +186,7 @@ def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, 
 
 
 def check_op(op: str) -> None:
-    """Assert that ``op`` is in :data:`OPS`. Any other value indicates an internal bug, not bad input."""
+    """Assert that ``op`` names a supported collective, such as ``all_reduce``. A failure is an internal bug."""
     assert op in OPS, f"got the collective {op!r}; expected one of {', '.join(OPS)}"
 
 

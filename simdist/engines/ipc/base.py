@@ -49,8 +49,8 @@ class Exchange(ABC):
         """Send ``outgoing[b]`` to each process b and return the tensors it sends, described by ``incoming[b]``.
 
         Raises:
-            ProgramError: If another process sends a different ``topic``, the header that identifies its position in the
-                program.
+            ProgramError: If another process sends a different ``topic``, the header that identifies its step and
+                collectives.
         """
 
     @abstractmethod
@@ -58,7 +58,7 @@ class Exchange(ABC):
         """Wait until all other processes reach this barrier.
 
         Raises:
-            ProgramError: If another process is at a different point in the program.
+            ProgramError: If another process is at a different step or collective than ``topic`` names.
         """
 
 
