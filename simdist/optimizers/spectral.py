@@ -18,7 +18,7 @@ Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "ran
 
 
 def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
-    """Return the factor on the learning rate for an m x n (fan_out x fan_in) matrix.
+    """Return the factor by which a Muon-like optimizer multiplies the learning rate of an m x n (out x in) matrix.
 
     Papers use different scales, and learning rates do not transfer between them.
 
@@ -51,7 +51,7 @@ AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapVali
 
 
 class SpectralOptimizer(Rule, ABC):
-    """Base class for optimizers that update each hidden matrix as a whole and use AdamW for other parameters.
+    """Base class for Muon-like optimizers, which update hidden-layer matrices as a whole and use AdamW for the rest.
 
     Attributes:
         scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
@@ -69,7 +69,7 @@ class SpectralOptimizer(Rule, ABC):
     @model_validator(mode="before")
     @classmethod
     def _fill_auxiliary_defaults(cls, given: Any) -> Any:
-        """Complete a partial ``auxiliary`` mapping from this class's defaults, which can differ from AdamW's."""
+        """Fill in the omitted settings of ``auxiliary``, the AdamW for non-matrix parameters, from its default here."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             if _selects_sgd(given["auxiliary"]):
                 return given

@@ -15,19 +15,19 @@ from simdist.program import MeshShape, Worker
 # For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Stack:
-    """A batch of parameters with the same shape and role that one optimizer updates together.
+    """A description of same-shaped parameters that an optimizer updates together, stacked into one tensor.
 
     Attributes:
         names: names of the parameters, in stack order.
         shape: unsharded shape of one parameter.
         rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards are padded with rows that stay
             zero.
-        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which shards send to each
-            other, but replicas do not (:mod:`simdist.optimizers.real_matrices`).
+        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which are sent between shards
+            but by default not between replicas.
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.
         keys: name of each entry, None for dummies. If each shard holds different matrices, this lists the entries of
             all shards (``shards x count``).
-        title: label for the ``tensor`` column of the ledger (the log of bytes sent).
+        title: the name under which the stack's transfers are logged.
         skips: whether individual parameters can skip steps and so need their own step counts (:meth:`counter`).
         turned: whether this stack describes transposed matrices (:meth:`transposed`).
         _slices: number of tensor-parallel workers that divide the columns.
@@ -49,23 +49,23 @@ class Stack:
     def of(
         cls, names: Sequence[str], shape: tuple[int, ...], rows: int, count: int, mesh: MeshShape, decay: float
     ) -> Stack:
-        """Create a stack of ``count`` entries in which every shard holds ``rows`` rows of each parameter."""
+        """Describe the same-shaped parameters ``names``, padded with dummies to ``count``, with ``rows`` per shard."""
         dummies = count - len(names)
         title = "+".join(names) + (f"+{dummies} dummies" if dummies else "")
         return cls(tuple(names), shape, rows, count, mesh, decay, (*names, *(None,) * dummies), title)
 
     def transposed(self) -> Stack:
-        """Return the stack of the transposed matrices. The matrices must be unsharded."""
+        """Return this description of stacked matrices with rows and columns swapped. They must be unsharded."""
         assert self.rows == self.shape[0]
         return replace(self, shape=self.shape[::-1], rows=self.shape[1], turned=not self.turned)
 
     @property
     def local_numel(self) -> int:
-        """Number of elements of the stack on one worker, including padding rows and all-zero dummy entries."""
+        """Number of elements in one worker's shard of the stacked parameters, including all zero padding."""
         return self.count * self.rows * math.prod(self.shape[1:]) // self._slices
 
     def counter(self, x: Tensor) -> Tensor:
-        """Return a zero step counter: a scalar, or one per stacked parameter if parameters can skip steps.
+        """Return an optimizer step count of zero: a scalar, or one per stacked parameter if each can skip steps.
 
         Per-parameter counters have shape ``[..., count, 1, ...]`` and broadcast against the parameters ``x``.
         """
@@ -76,11 +76,11 @@ class Stack:
 
     @property
     def padding(self) -> float:
-        """Fraction of the stack's entries that are all-zero dummies rather than parameters, averaged over shards."""
+        """Fraction of the stacked tensors that are all-zero padding rather than parameters, averaged over shards."""
         return self.keys.count(None) / len(self.keys)
 
     def per_matrix(self, like: Tensor, worker: Worker, make: Callable[[str], Tensor]) -> Tensor:
-        """Call ``make(name)`` for every matrix and stack the results, with zeros for dummy (padding) entries.
+        """Call ``make(name)`` for each of the stacked weight matrices and stack the results, with zeros for padding.
 
         The values do not depend on the mesh. The result is ``[..., matrices, *result shape]``, with as many leading
         dimensions as ``like`` (``[..., matrices, rows, cols]``).

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 def share_between_blocks(worker: Worker, function: Function) -> Function:
-    """Return ``function``, or in a dry run a version of it that is cached by the shapes of its arguments.
+    """Return ``function``, cached by argument shapes if the run uses meta tensors, so that equal layers share a call.
 
     It is called as ``function(pieces, tensors, ...)``, where each :class:`Piece` describes one sharded parameter.
     ``tensors`` and the result are each a tensor, or a dict with one tensor per piece. Further arguments may affect the
@@ -46,11 +46,13 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
 async def share_requests(
     worker: Worker, pieces: Sequence[Piece], key: Hashable, inputs: Any, run: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
-    """Return ``await run()``. A dry run replays the requests of an earlier equal call, renamed to match ``pieces``.
+    """Return ``await run()``; on meta tensors, reuse the operations and result of a same-shaped earlier call.
+
+    ``pieces`` are the sharded parameters that ``run`` works on. Reused operations are logged under their names.
 
     Args:
         key, inputs: Everything else that the call depends on: a hashable value, and tensors in nested lists. Neither
-            these nor the result may contain the names of the pieces.
+            these nor the result may contain parameter names.
     """
     results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)

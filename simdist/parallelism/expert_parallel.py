@@ -1,4 +1,4 @@
-"""The all-to-alls of expert parallelism on the mesh axis ``experts``, for dry runs (see :class:`ExpertSplit`).
+"""The all-to-alls of expert parallelism in mixture-of-experts models, simulated on meta tensors.
 
 As in GShard (Lepikhin et al., arXiv 2006.16668), one all-to-all dispatches the tokens to their experts and another
 returns the outputs. Routing is assumed to be balanced, so all messages have the same size. As in tensor parallelism,
@@ -31,12 +31,12 @@ _FORWARD_PARTS = "counts", "dispatch", "combine"
 
 
 async def exchange_tokens(job: Job, segment: SegmentPass) -> None:
-    """Issue the all-to-alls of a segment's forward pass."""
+    """Simulate the all-to-alls that send tokens to MoE experts and back, in one part (``segment``) of forward."""
     await _issue(job, segment, EXPERT_FORWARD, _FORWARD_PARTS)
 
 
 async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
-    """Issue the all-to-alls of a segment's backward pass, including those that activation checkpointing repeats."""
+    """Simulate the MoE all-to-alls in one part (``segment``) of backward, including those of recomputed activations."""
     recomputed = () if job.activation_checkpointing == "none" or segment.unit.root else _FORWARD_PARTS
     await _issue(job, segment, EXPERT_BACKWARD, (*recomputed, "combine", "dispatch"))
 

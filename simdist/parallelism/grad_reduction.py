@@ -62,14 +62,14 @@ class Compressions:
 
     @property
     def whole(self) -> bool:
-        """Whether the cross-replica aggregation needs the gradients of the whole model at once."""
+        """Whether the method that combines the replicas' gradients needs those of the whole model at once."""
         return self.replicas is not None and self.replicas.whole
 
 
 # For earlier releases, compat/legacy_mixins.py adds members.
 @dataclass(frozen=True)
 class Reduction:
-    """The reduction of per-worker gradients to the mean gradient shards that the optimizers consume.
+    """Averages the workers' gradients as in HSDP, over shards and then over replicas, optionally with compression.
 
     Attributes:
         layout: The sharded parameter layout.
@@ -88,7 +88,7 @@ class Reduction:
     accumulated: Values = field(default_factory=dict)
 
     def compressed(self, axis: str, piece: Piece) -> bool:
-        """Return whether the gradient of ``piece`` is compressed on ``axis``."""
+        """Return whether the gradient of the parameter ``piece`` is compressed or robustly aggregated on ``axis``."""
         method = self.chosen.select_for_parameter(axis, piece.name, piece.role)
         mesh = piece.placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
@@ -99,7 +99,7 @@ class Reduction:
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
     def init(self, worker: Worker, like: Values) -> CompressionStates:
-        """Return the initial compression state.
+        """Return the gradient compressors' initial states, such as error-feedback residuals, by ``axis/parameter``.
 
         Args:
             like: This worker's shard ``[..., rows, ...]`` of every parameter, used for its dtype and device.
@@ -121,9 +121,9 @@ class Reduction:
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return the first collective that will reduce ``buffer``, or ``"own"`` if per-worker gradients are needed.
+        """Return the first collective on a flat gradient buffer, or ``"own"`` if it is first used on each worker.
 
-        A vectorized engine uses this hint to sum gradients as it computes them.
+        An engine that batches many workers uses this hint to sum their gradients as it computes them.
         """
         kept_apart = self.deferred or any(self.compressed("replicas", piece) for piece in buffer)
         by_replicas = self.layout.mesh.shards == 1 and kept_apart
@@ -132,7 +132,7 @@ class Reduction:
         return self.layout.reduction_of(buffer, worker)
 
     def pack(self, gradients: Gradients, worker: Worker, dtype: torch.dtype | None) -> dict[Any, Any]:
-        """Pack the gradients into flat buffers of ``dtype``, as deferred values for :meth:`over_shards`."""
+        """Flatten the gradients into buffers of ``dtype`` for reduction, possibly lazily, keyed by their parameters."""
         uses: dict[tuple[Piece, ...], UsageHint] = {}
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
@@ -149,7 +149,7 @@ class Reduction:
         return buffers
 
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
-        """Return whether a vectorized engine should keep per-worker gradients even for buffers that are only summed.
+        """Return whether an engine that batches workers should keep each one's gradients, even those only summed.
 
         A compressor reads its per-worker gradients before any sum is requested, so computing the sums later would take
         a second backward pass. All gradients are kept if that at most doubles their memory.
@@ -163,10 +163,10 @@ class Reduction:
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
     ) -> PendingReduction:
-        """Reduce one gradient buffer over shards and return an async function that then reduces it over replicas.
+        """Reduce-scatter a flat gradient buffer; return an async function that then averages it over replicas.
 
         Args:
-            packed: The flat buffer from :meth:`Layout.pack`, possibly deferred.
+            packed: The flattened gradients of the parameters ``buffer``, possibly not computed yet.
             worker: The calling worker, whose label the transfers are logged under.
         """
         if self.attack is not None:
@@ -202,11 +202,11 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> tuple[Values, CompressionStates]:
-        """Reduce buffers over replicas concurrently, and return the mean gradient shards and new compression state.
+        """Average gradient buffers over replicas concurrently; return the mean shards and new compressor states.
 
         Args:
-            crossings: Pending reductions from :meth:`over_shards`. Must cover all buffers if the aggregation compares
-                full-model gradients.
+            crossings: The async function that averages each buffer, from :meth:`over_shards`. Must cover all buffers if
+                the aggregation compares full-model gradients.
             worker: The calling worker, labeled with the purpose of the transfer.
         """
         values: Values = {}
@@ -227,7 +227,7 @@ class Reduction:
     async def average(
         self, values: Values, memories: CompressionStates, purpose: str, worker: Worker, step: int
     ) -> tuple[Values, CompressionStates]:
-        """Average values shaped like gradients over replicas, with compression; return means and compression state.
+        """Average one tensor per parameter over replicas, with compression; return the means and compressor states.
 
         As with gradients, a parameter is left unchanged if its optimizer synchronizes the replicas itself.
 
@@ -263,7 +263,7 @@ class Reduction:
         return values, new
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
-        """Split a materialized flat buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
+        """Split a flat gradient buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
         chunks = flat.unflatten(-1, (buffer[0].count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
@@ -276,7 +276,7 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> Values:
-        """Return the mean gradients, storing the compression states in ``new``. Different methods run concurrently."""
+        """Average gradients over ``axis``, each with its compressor, and store the compressors' states in ``new``."""
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
             groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x
@@ -316,7 +316,7 @@ class Reduction:
     async def _combine(
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Return the mean and the new compression state of each gradient, given the previous states ``before``."""
+        """Average gradients with their compressor, whose states were ``before``; return the means and new states."""
         method = self.get_compressor(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
@@ -327,7 +327,7 @@ class Reduction:
         return [self._without_padding(piece, means[piece.name], worker) for piece in gradients], after
 
     def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
-        """Return a ``[shards, rows]`` mask of the non-padding rows, or None if there is no padding."""
+        """Return a ``[shards, rows]`` mask of a sharded parameter's non-padding rows, or None if it has no padding."""
         shards = piece.count_shards(self.layout.mesh)
         if piece.rows * shards == piece.shape[0]:
             return None
@@ -336,7 +336,7 @@ class Reduction:
         return real
 
     def _without_padding(self, piece: Piece, mean: Tensor, worker: Worker) -> Tensor:
-        """Zero the padding rows of ``mean``, which a lossy codec may have made nonzero."""
+        """Zero the padding rows of the gradient shard ``mean``, which lossy compression may have made nonzero."""
         rows = self._real_rows(piece, mean)
         if rows is None:
             return mean
@@ -344,7 +344,7 @@ class Reduction:
         return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return a mask of the non-padding elements that this worker reduces on ``axis``, or None without padding."""
+        """Return a mask of the non-padding gradient elements that this worker reduces on ``axis``; None if all are."""
         rows = self._real_rows(piece, like)
         if rows is None:
             return None
@@ -360,7 +360,7 @@ class Reduction:
         return method
 
     def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
-        """Return the context that a compressor receives for reducing the gradient of ``piece`` on ``axis``."""
+        """Return what a compressor needs to reduce one parameter's gradient: process group, shapes, step and lr."""
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
@@ -370,7 +370,7 @@ class Reduction:
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
-        """Log the norm of a compressor's state, such as its error-feedback residual, and its spread over workers."""
+        """Log the norm of each gradient compressor's state, such as its error residual, and its spread over workers."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
             axis, _, name = key.partition("/")

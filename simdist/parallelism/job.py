@@ -36,11 +36,11 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 
 class BatchCosts:
-    """Selects the micro-batches whose FLOPs a worker records, for tasks whose FLOPs depend on the batch.
+    """Selects the FLOPs with which a micro-batch is timed, for models whose FLOPs depend on the data.
 
-    Costs are ``CostScales``: factors on each FSDP unit's forward and backward FLOPs. Workers in lockstep share one
-    timing record, so all of them record the step's slowest replica, in which each micro-batch takes as long as on its
-    slowest shard. Other workers record their own batches.
+    Costs are ``CostScales``: factors on each FSDP unit's forward and backward FLOPs. With ``lockstep``, all workers
+    share one timing record, so all of them record the step's slowest replica, in which each micro-batch takes as long
+    as on its slowest shard. Other workers record their own batches.
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
@@ -51,7 +51,7 @@ class BatchCosts:
         self._slowest: dict[tuple[int, int, int | None], list[CostScales]] = {}
 
     def select(self, worker: Worker, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return the scales that ``worker`` records for its micro-batch ``micro`` of ``step``."""
+        """Return the factors on each FSDP unit's FLOPs with which ``worker``'s micro-batch ``micro`` is timed."""
         if self._task.scale_costs is None:
             return {}
         if not self._lockstep:
@@ -62,7 +62,7 @@ class BatchCosts:
         return self._slowest[key][micro]
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return the scales of one micro-batch of the worker ``index``."""
+        """Load micro-batch ``micro`` of worker ``index`` and return its factors on each FSDP unit's nominal FLOPs."""
         task = self._task
         count = self._accumulate
         if task.scale_costs is None:
@@ -70,7 +70,7 @@ class BatchCosts:
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))
 
     def measure(self, micro: MicroBatch) -> CostScales:
-        """Return the scales of a loaded micro-batch."""
+        """Return the factors by which a micro-batch's data changes each FSDP unit's forward and backward FLOPs."""
         return {} if self._task.scale_costs is None or micro.data is None else self._task.scale_costs(micro.data)
 
     def _find_slowest(self, workers: int, step: int, data_shard: int | None) -> list[CostScales]:
@@ -90,7 +90,7 @@ class BatchCosts:
 # For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Job:
-    """A training job: the task, optimizer, mesh and training options.
+    """Everything that workers need to train: model and data (``task``), optimizer (``rule``), mesh and options.
 
     Attributes:
         mesh: The replicas and shards that train the model, or each of its stages.
@@ -100,8 +100,8 @@ class Job:
         reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
         gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
             end.
-        uniform: Whether all workers issue the same requests, so that diagnostics may use collectives over all of them.
-        batched: Whether the optimizer processes its matrices in batches (``mesh.matrix_batches: owners``).
+        uniform: Whether all workers issue the same operations, so that diagnostics may use collectives over them all.
+        batched: Whether the optimizer updates its matrices in batches of one per worker, instead of all at once.
         compressions: The gradient compression or robust aggregation for each mesh axis.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
         vectors_apart: Whether biases and norm weights are sent separately from matrices.
@@ -169,12 +169,12 @@ class Job:
 
     @property
     def gradient_rule(self) -> GradientRule | None:
-        """The first transform that runs additional forward and backward passes, such as SAM, or None."""
+        """The first gradient transform that runs extra forward and backward passes, such as SAM, or None."""
         return next((one for one in self.transforms if isinstance(one, GradientRule)), None)
 
     @property
     def privacy(self) -> GaussianMechanism | None:
-        """The transform that clips each example's gradient and adds noise, if any."""
+        """The DP-SGD mechanism, which clips each example's gradient and adds noise, or None if the job has none."""
         if not self.transforms:  # a plain run does not load the mechanism
             return None
         from simdist.parallelism.privacy.mechanism import GaussianMechanism
@@ -182,12 +182,12 @@ class Job:
         return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
-        """Return the job with ``transform`` appended. ``first`` prepends it instead, so that privacy applies to it."""
+        """Return a copy with one more gradient transform, such as SAM, after the others or, if ``first``, before."""
         return replace(self, transforms=(transform, *self.transforms) if first else (*self.transforms, transform))
 
     @property
     def stage(self) -> StageTask | None:
-        """The stage that the job trains, if it comes from :meth:`restrict_to_stage`."""
+        """The pipeline stage that this job trains, or None if it trains the whole model."""
         return self.task if isinstance(self.task, StageTask) else None
 
     @property
@@ -197,11 +197,11 @@ class Job:
 
     @property
     def keeps_average(self) -> bool:
-        """Whether workers keep an average of their parameters for evaluation."""
+        """Whether workers keep a running average of their parameters (EMA or SWA) for evaluation."""
         return self.ema is not None or self.swa is not None
 
     def updates_average(self, step: int) -> bool:
-        """Return whether the parameters after ``step`` are combined with an existing average."""
+        """Return whether the parameters after ``step`` are blended into an existing EMA or SWA weight average."""
         if self.swa is None:
             return self.ema is not None
         return self.swa.count_models(step) > max(1, self.swa.count_models(step - 1))
@@ -212,12 +212,12 @@ class Job:
         return self.clips_replicas and self.clip_grad_norm is not None and self.mesh.replicas > 1
 
     def restrict_to_replica(self) -> Job:
-        """Return the job of one replica that trains independently, while a schedule also changes its parameters."""
+        """Return the job for one replica that trains alone between synchronizations that overwrite its parameters."""
         shards = self.mesh.shards
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
 
     def exempt_server(self, trainers: int) -> Job:
-        """Return the job with all ``attack.workers`` attackers among the ``trainers`` replicas of a parameter server.
+        """Return a copy in which only the ``trainers`` replicas, never the parameter server, are Byzantine attackers.
 
         Attackers are the workers with the lowest indices, which include the server's, so their count is raised.
         """
@@ -230,7 +230,7 @@ class Job:
         return replace(self, attack=attack.model_copy(update={"workers": attack.workers + self.mesh.shards}))
 
     def restrict_to_stage(self, index: int) -> Job:
-        """Return the job of one pipeline stage, for workers from :meth:`Worker.within_stage`."""
+        """Return the job that trains only the part of the model in pipeline stage ``index``."""
         return self._stage_jobs[index]
 
     @cached_property
@@ -238,7 +238,7 @@ class Job:
         return tuple(replace(self, task=stage, stages=()) for stage in self.stages)
 
     def layout(self) -> Layout:
-        """Return the sharding of the task's parameters."""
+        """Return how the model's parameters are sharded, and grouped for communication and for the optimizers."""
         return self._layout
 
     @cached_property
@@ -269,7 +269,7 @@ class Job:
         return self.gradient_sync or ("once" if method and method.spans_shards and is_divided else None)
 
     def decay_of(self, name: str) -> float | None:
-        """Return the weight decay that ``weight_decay_groups`` assigns to a parameter, or None without a match."""
+        """Return the weight decay of the last configured name pattern that matches a parameter, or else None."""
         matches = [decay for pattern, decay in self.weight_decay_groups.items() if fnmatchcase(name, pattern)]
         return matches[-1] if matches else None
 
@@ -282,7 +282,7 @@ class Job:
     def objective(
         self, step: int, micros: Sequence[int] = (0,), data_shard: int | None = None, *, counts_unlabeled: bool = False
     ) -> Objective:
-        """Return the contribution of the micro-batches ``micros`` to a worker's mean loss in ``step``.
+        """Describe the loss to differentiate: the share of the micro-batches ``micros`` in a worker's mean loss.
 
         The batches come from ``data_shard``, by default from the worker's own data.
         """
@@ -316,12 +316,12 @@ class Job:
 
     @cached_property
     def batch_costs(self) -> BatchCosts:
-        """The FLOPs of each micro-batch, relative to those of the task's units."""
+        """The helper that scales the model's nominal FLOPs to each micro-batch, if they depend on the data."""
         return BatchCosts(self.task, self.accumulate, self.mesh.shards, self.uniform)
 
     @cached_property
     def stacked_loss(self) -> StackedLossFn | None:
-        """The task's loss function for the stacked tensors of many workers, or None if the compute dtype has none."""
+        """A function that computes many workers' losses in one batched call, or None if the model provides none."""
         return self.task.make_stacked_loss(self.precision.compute)
 
     @cached_property
@@ -330,7 +330,7 @@ class Job:
         return tuple(p.name for unit in self.task.units for p in unit.params if p.moves) if self.task.skips else ()
 
     def reduction(self, layout: Layout) -> Reduction:
-        """Build the gradient reduction for ``layout`` with this job's compressions and attack."""
+        """Build the object that averages gradients over workers, with this job's compression and Byzantine attack."""
         rules = {name: a.rule for a in layout.assignments for name in a.parameters}
         return Reduction(
             layout,
@@ -341,7 +341,7 @@ class Job:
         )
 
     async def simulate_passes(self, worker: Worker, what: str, forward: float, backward: float = 0.0) -> None:
-        """Simulate the time of a method's extra passes, without communication.
+        """Simulate the compute time of extra forward and backward passes through the model, logged as ``what``.
 
         ``forward`` and ``backward`` are the numbers of micro-batches for each pass, and may be fractional.
         """
@@ -360,7 +360,7 @@ class Job:
         return step == self.steps or (self.evaluate_every > 0 and step % self.evaluate_every == 0)
 
     def measures(self, step: int) -> bool:
-        """Return whether optimizers record diagnostics in ``step``."""
+        """Return whether optimizers log diagnostic statistics in ``step``."""
         return self.measure_every > 0 and (step == 1 or step % self.measure_every == 0)
 
     def lr(self, rule: Rule, step: int) -> float:
@@ -370,7 +370,7 @@ class Job:
 
 
 def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
-    """Return the operators of a pass over ``micro_batches`` micro-batches. A value below 1 means one smaller batch."""
+    """Scale one pass's operator totals (FLOPs, sizes) to ``micro_batches`` passes; below 1, to one smaller batch."""
     if operators is None or not micro_batches:
         return None
     return operators.resize_batch(micro_batches) if micro_batches < 1 else operators.scale(micro_batches)

@@ -21,7 +21,7 @@ from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, P
 
 @dataclass(frozen=True)
 class LabelWeights:
-    """The loss weight of each micro-batch of a step, by its global index (slot). The default weight is 1."""
+    """Loss weights by global micro-batch index (default 1), which make all labeled tokens of a step count equally."""
 
     by_slot: Mapping[int, float] = field(default_factory=dict)
 
@@ -32,7 +32,7 @@ class LabelWeights:
         return loss if weight is None else loss * weight + 0.0
 
     def apply(self, objective: Objective) -> Objective:
-        """Return ``objective`` with weighted losses."""
+        """Return the loss specification ``objective`` with each micro-batch's loss multiplied by its weight."""
 
         def differentiate(
             params: Params, buffers: Params, micro: MicroBatch, part: Callable[[Tensor], Tensor]
@@ -46,11 +46,11 @@ class LabelWeights:
 async def weigh_labels(
     job: Job, worker: Worker, step: int, data_shard: int | None, owner: int | None = None
 ) -> LabelWeights:
-    """Return the loss weights for ``step``, by counting labels over the workers that average their gradients.
+    """All-reduce the label counts of ``step``; return micro-batch loss weights under which all labels count equally.
 
-    Privacy and robust aggregators bound the influence of each example or worker, which weights would undo. Privacy
-    therefore disables the weights, and the sum of the counts stops before the first mesh axis with a robust aggregator.
-    A task without a ``label_counter`` has no weights either.
+    Differential privacy and robust aggregators bound the influence of each example or worker, which weights would undo.
+    Privacy therefore disables the weights, and the sum of the counts stops before the first mesh axis with a robust
+    aggregator. A task without a ``label_counter`` has no weights either.
 
     Args:
         owner: The worker whose batches this one trains on, if not its own.

@@ -57,13 +57,13 @@ class Layout:
 
     Args:
         reshard_after_forward: Whether units are freed after forward. None frees all but the root.
-        vectors_apart: Send biases and norm weights as separate payloads of kind ``vectors``.
+        vectors_apart: Send biases and norm weights in separate buffers, which can have their own encoding.
         stretches: The segments of the forward pass in execution order, or None if the units run sequentially.
         decay_of: Returns the weight decay for a parameter name.
         skips: Whether a step may leave a parameter without a gradient, and so without an update.
         gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
             end.
-        batched: Whether optimizers process matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
+        batched: Whether optimizers update matrices in batches of one per worker, instead of all at once.
         shard_dims: The sharded dimension of the parameters for which it is not 0.
         sharding: Whether only the ``optimizer`` state is sharded, the ``gradients`` too, or everything.
 
@@ -131,10 +131,12 @@ class Layout:
         self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
 
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
-        """Return ``worker`` with a :class:`Scope` of the named parameters, or unchanged if there is only one replica.
+        """Return ``worker`` with its operations marked as depending only on the parameters ``names``.
+
+        The timing simulation may then start them once those gradients are ready. With one replica, nothing is marked.
 
         Args:
-            grain: The smallest number of parameters for which the requests could be issued separately; by default all.
+            grain: The smallest number of parameters for which the operations could run separately; by default all.
         """
         if self.mesh.replicas == 1:
             return worker
@@ -145,13 +147,16 @@ class Layout:
         return worker.with_scope(self._scopes[key])
 
     def narrow_for_update(self, worker: Worker) -> Worker:
-        """Return ``worker`` with a scope of all parameters, or unchanged if any stack's update depends on others."""
+        """Return ``worker`` marked so that optimizer updates may be timed to start before backward ends.
+
+        It is returned unchanged if an optimizer needs the loss, or the gradients of parameters in other updates.
+        """
         if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
             return worker
         return self.narrow_scope(worker, self._places)
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
-        """Return ``worker``, which comes from :meth:`narrow_for_update`, with its scope narrowed to one stack."""
+        """Return ``worker`` marked to wait only for ``a``'s gradients, if optimizer updates may overlap backward."""
         if worker.scope is None:
             return worker
         return self.narrow_scope(worker, a.parameters, find_smallest_batch(a).parameters)
@@ -215,10 +220,11 @@ class Layout:
         return [assignment.joined(local) for assignment in self.assignments]
 
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
-        """Return :meth:`stack` and empty ``local``.
+        """Stack the same-shaped gradient shards in ``local`` for the optimizers, emptying ``local`` to save memory.
 
-        Stacked workers hold one gradient per replica if the replicas differ. Moving the gradients in the order of
-        ``local`` frees each unit's buffer as the stacks fill, so that the gradients are never all in memory twice.
+        If workers are batched and their replicas differ, each tensor holds one gradient per replica. Moving the
+        gradients in the order of ``local`` frees each unit's buffer as the stacks fill, so that the gradients are never
+        all in memory twice.
         """
         stacks = []
         targets: Values = {}
@@ -236,7 +242,7 @@ class Layout:
         return stacks
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Split optimizer stacks into local shards ``[..., rows, ...]``, keyed by parameter name."""
+        """Split the optimizers' stacks of same-shaped parameters into one shard ``[..., rows, ...]`` per name."""
         local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
             local |= assignment.parted(x)
@@ -274,7 +280,7 @@ class Layout:
 
     @property
     def pieces(self) -> dict[str, Piece]:
-        """The layout of every parameter, by name."""
+        """The shape and sharding of every parameter, by name."""
         return {piece.name: piece for unit in self.units for piece in unit.pieces}
 
     @property
@@ -297,18 +303,18 @@ class Layout:
         return flat if dtype is None else flat.to(dtype)
 
     def pack_into(self, buffer: tuple[Piece, ...], gradients: Values, out: Tensor, add: bool = False) -> Tensor:
-        """Write or ``add`` the result of :meth:`pack` to ``out``, and return ``out``."""
+        """Copy or ``add`` full gradients into the flat buffer ``out``, ordered by destination rank; return ``out``."""
         columns = out.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in buffer], -1)
         for piece, chunks in zip(buffer, columns, strict=True):
             piece.write_chunks(gradients[piece.name], chunks, add)
         return out
 
     def is_large(self, buffer: tuple[Piece, ...]) -> bool:
-        """Return whether it pays to handle each parameter of a flat buffer separately, to save a copy."""
+        """Return whether a flat buffer has a parameter so large that handling each separately, to save a copy, pays."""
         return self.mesh.shards * max(p.size for p in buffer) > _LARGE_PARAMETER
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return the first collective that reduces ``buffer``, or ``"own"`` if the gradients are first used locally."""
+        """Return the first collective on a flat gradient buffer, or ``"own"`` if it is first used on each worker."""
         mesh = worker.mesh
         wire = buffer[0].wire
         if mesh.shards.size > 1:
@@ -318,7 +324,7 @@ class Layout:
         return "own"
 
     async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
-        """Reduce-scatter a flat buffer over shards and return this worker's flat chunk, possibly deferred."""
+        """Reduce-scatter (mean) a flat gradient buffer over shards; return this worker's chunk, possibly lazily."""
         return await buffer[0]._get_shard_axis(worker).reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
@@ -339,7 +345,7 @@ class Layout:
         return values | await self.average(tuple(p for p in buffer if p.synced), values, worker)
 
     async def average(self, pieces: tuple[Piece, ...], values: Values, worker: Worker) -> Values:
-        """Average the shards of ``pieces`` over replicas in one flat buffer."""
+        """Average this worker's shards of the parameters ``pieces`` in ``values`` over replicas, in one all-reduce."""
         if not pieces or self.mesh.replicas == 1:
             return {}
         flat = share_between_blocks(worker, _join_shards)(pieces, values)
@@ -365,7 +371,7 @@ def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
-    """Split the groups by expert-parallel degree, so that the same workers shard all parameters of each group."""
+    """Split groups of parameters by expert-parallel degree, so that the same workers shard all of a group."""
     return tuple(
         tuple(p for p in group if p.placement.experts == size)
         for group in groups
@@ -399,7 +405,7 @@ def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: 
 
 
 def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], GradientReadiness]]:
-    """Estimate gradient readiness for a unit without measurements, assuming a chain of linear layers.
+    """Estimate when in backward each gradient of an FSDP unit is ready, assuming a chain of linear layers.
 
     Gradients become ready in reverse parameter order, each after a share of backward proportional to its size.
     """

@@ -52,7 +52,7 @@ class SegmentPass(NamedTuple):
     backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
-        """Return the segment with its FLOPs and operators multiplied by one batch's factors ``scales``."""
+        """Return this part of a pass with its compute cost multiplied by its FSDP unit's factors in ``scales``."""
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
@@ -72,7 +72,7 @@ class PassOrder(NamedTuple):
 
 
 def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
-    """Return the forward segments of a model that calls its FSDP units sequentially.
+    """Return the forward pass of a model that calls its FSDP units in order, as parts that each stay in one unit.
 
     All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
     """
@@ -85,7 +85,7 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
 
 def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
-    """Return one of the ``calls`` equal calls of a unit as one segment."""
+    """Return the compute cost of one call of an FSDP unit that forward calls ``calls`` times, all at equal cost."""
     forward, backward = (operators and operators.scale(1 / calls) for operators in unit.operators)
     segment = ForwardSegment(unit.name, unit.forward_flops / calls, unit.backward_flops / calls)
     return segment._replace(forward_operators=forward, backward_operators=backward)
@@ -163,12 +163,12 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
 
 
 def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
-    """Set the weight count to all of a segment's weights, including embedding tables and experts that did not run."""
+    """Return a pass's operator totals with ``weights`` as the count of weight elements, even of unused experts."""
     return operators and operators._replace(weights=weights)
 
 
 def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
-    """Return the fraction of its unit's weights that each segment uses, in proportion to its FLOPs."""
+    """Return the fraction of an FSDP unit's weights that each part of its forward call uses, in proportion to FLOPs."""
     fractions = [0.0] * len(stretches)
     open_calls: dict[str, list[int]] = {}
     for index, segment in enumerate(stretches):
@@ -218,7 +218,7 @@ async def compute_backward(
 
 
 def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:
-    """Return the FLOPs and the operators of the forward pass that activation checkpointing repeats in a segment."""
+    """Return the FLOPs and operator totals that activation checkpointing recomputes for part of an FSDP unit's call."""
     share = 0.0 if segment.unit.root else getattr(segment.unit.again, checkpointing)
     flops = share * segment.forward_flops
     if not share or segment.forward_operators is None:

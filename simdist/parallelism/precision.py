@@ -29,7 +29,7 @@ class Precision:
 
     @property
     def float8(self) -> bool:
-        """Whether matmuls are timed in float8."""
+        """Whether the simulated time assumes float8 matmuls. The computed values are unaffected."""
         return self._float8
 
     def computing(self, x: Tensor) -> Tensor:

@@ -98,7 +98,7 @@ class Replica(ReplicaEvaluation):
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     def with_transform(self, transform: GradientTransform) -> Replica:
-        """Return a shallow copy of the replica that applies ``transform`` before the job's gradient transforms."""
+        """Return a shallow copy that applies the gradient transform ``transform`` before any others, such as DP-SGD."""
         self._initial = None
         other = copy(self)
         other.job = self.job.add_transform(transform, first=True)
@@ -106,7 +106,7 @@ class Replica(ReplicaEvaluation):
 
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
-        """Return the worker's initial state."""
+        """Return the worker's initial parameter shards, optimizer and compressor states, buffers and weight average."""
         if self._initial is None:
             self._initial = self.job.task.initial()
         local = self.layout.shard(self._initial, worker)
@@ -122,7 +122,7 @@ class Replica(ReplicaEvaluation):
         )
 
     def init_optimizers(self, worker: Worker, params: Sequence[Tensor]) -> list[Any]:
-        """Return a fresh optimizer state for each stack of ``params``."""
+        """Return a fresh optimizer state for each tensor in ``params``, a stack of same-shaped parameter shards."""
         return [a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, params, strict=True)]
 
     @uniform
@@ -142,7 +142,7 @@ class Replica(ReplicaEvaluation):
             hook: Corrects the clipped gradients before the optimizer receives them.
             data_shard: Index of the data shard to train on, or None for the worker's own data.
             pipeline: The options of a job that is one stage of a pipeline. Only the last stage reports a loss.
-            gradient: A rule that derives the gradient from further passes, as SAM does. It replaces the job's rules.
+            gradient: Derives the gradient from extra passes, as SAM does, in place of the job's own such methods.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
@@ -157,7 +157,7 @@ class Replica(ReplicaEvaluation):
         pipeline: PipelineStep | None = None,
         gradient: GradientRule | None = None,
     ) -> tuple[WorkerState, StepGradients]:
-        """Run the first half of :meth:`train`: forward, backward, gradient reduction and gradient transforms."""
+        """Run forward, backward, gradient reduction and transforms such as SAM; return the state and gradients."""
         self._initial = None  # frees a full copy of the parameters before the passes
         transforms = self.job.transforms
         before = state.buffers
@@ -197,7 +197,7 @@ class Replica(ReplicaEvaluation):
         hook: GradientHook | None = None,
         pipeline: PipelineStep | None = None,
     ) -> tuple[WorkerState, Report]:
-        """Run the second half of :meth:`train`: clipping, the optimizer update and weight averaging.
+        """Clip the reduced gradients, step the optimizers and update any weight average; return state and metrics.
 
         This empties ``gradients``, to free their memory early.
         """
@@ -244,7 +244,7 @@ class Replica(ReplicaEvaluation):
     async def _run_passes(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Return the state after forward and backward, the reduced gradient shards and the deferred losses."""
+        """Run forward and backward; return the training state, reduced gradient shards and possibly lazy losses."""
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
         weights = await weigh_labels(self.job, worker, step, data_shard)
@@ -257,7 +257,7 @@ class Replica(ReplicaEvaluation):
     async def _run_stage(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Like :meth:`_run_passes`, for pipeline stages and custom passes, which reduce after the last backward."""
+        """Run a pipeline stage's or custom passes, then reduce; return the state, gradient shards and losses."""
         assert self._stage_passes is not None
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
@@ -309,7 +309,7 @@ class Replica(ReplicaEvaluation):
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
-        """Pack the gradients into their flat reduction buffers, as deferred values for :meth:`backward`."""
+        """Flatten the gradients into one buffer per reduction, possibly lazily, keyed by the parameters in it."""
         return self.reduction.pack(gradients, worker, self.job.precision.reduce)
 
     async def backward(
@@ -406,7 +406,7 @@ class _StepPasses:
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
 
     async def run(self) -> list[Any]:
-        """Run all micro-batches, and return one deferred loss for each gradient reduction of the step."""
+        """Run forward and backward on all micro-batches; return one possibly lazy loss per gradient reduction."""
         job = self._replica.job
         return await repeat_each(
             self._worker,
@@ -477,7 +477,7 @@ async def update_stacks(
     donation: Donation | None,
     closure: Closure | None,
 ) -> tuple[list[Tensor], list[Any]]:
-    """Return the updated parameter stacks and optimizer states.
+    """Step the optimizers on each stack of same-shaped parameters; return the new stacks and optimizer states.
 
     Args:
         reduced: The reduced gradient shards, by name. The dict is emptied to free their memory early.
@@ -510,8 +510,8 @@ def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, 
     """Return the mean loss of the labeled micro-batches (None if there are none), and which parameters were used.
 
     Args:
-        means: For each gradient reduction of the step, the mean over workers of the loss, or of the loss vector that
-            :class:`Objective` describes under ``tracked_params``.
+        means: For each gradient reduction of the step, the mean over workers of the loss, or of a vector of the loss, a
+            used flag per parameter and the number of unlabeled micro-batches.
     """
     losses = [x[..., 0] for x in means] if job.told else list(means)
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
@@ -559,12 +559,12 @@ class _DirectionalDerivative(GradientTransform):
 
 
 class StepClosure:
-    """The :class:`simdist.optimizers.base.Closure` of one worker's step.
+    """Gives an optimizer the current step's loss, averaged over workers, and Hessian-vector products of that loss.
 
     Args:
-        params: The worker's parameter stacks.
-        losses: The worker's loss for each gradient reduction, possibly as a deferred value.
-        rerun: Repeats the step's passes with a transform, and returns the mean gradient shards.
+        params: The worker's parameter shards, with same-shaped ones stacked.
+        losses: The worker's loss for each gradient reduction, possibly not computed yet.
+        rerun: Repeats the step's forward and backward with a transformed loss, and returns the mean gradient shards.
     """
 
     def __init__(

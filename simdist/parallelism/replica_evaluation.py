@@ -24,7 +24,7 @@ from simdist.program.state_serialization import iter_tensors
 
 
 class ReplicaEvaluation:
-    """The evaluation methods of :class:`simdist.parallelism.replica.Replica`."""
+    """The part of a model replica that validates it, gathers its full parameters and keeps weight averages."""
 
     job: Job
     layout: Layout
@@ -36,7 +36,7 @@ class ReplicaEvaluation:
         self.aggregation = job.compressions.replicas
 
     async def combine_buffers(self, worker: Worker, buffers: Values) -> Values:
-        """Return the mean of the replicas' buffers, or their median if the run uses a robust aggregator."""
+        """Return the mean of the replicas' module buffers, or their median if gradients are aggregated robustly."""
         return await average_buffers(worker, buffers, robust=isinstance(self.aggregation, RobustAggregator))
 
     @uniform
@@ -46,7 +46,7 @@ class ReplicaEvaluation:
 
     @uniform
     async def score_state(self, worker: Worker, state: WorkerState) -> Report:
-        """Like :meth:`validate`, but return ``val_loss`` and the task's other metrics."""
+        """Return ``val_loss`` and the other validation metrics, using the parameters' moving average if one is kept."""
         return await self.score(worker, await self.parameters(worker, state), state.buffers)
 
     async def loss_of(self, worker: Worker, params: Values, buffers: Values) -> Tensor:
@@ -55,7 +55,7 @@ class ReplicaEvaluation:
         return loss
 
     async def score(self, worker: Worker, params: Values, buffers: Values) -> Report:
-        """Like :meth:`loss_of`, but return ``val_loss`` and the task's other metrics."""
+        """Return ``val_loss`` and the other validation metrics of full parameters that are equal on all workers."""
         task = self.job.task
         world = worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
@@ -71,7 +71,7 @@ class ReplicaEvaluation:
         return {"val_loss": losses.mean(-1)}
 
     async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
-        """Return the validation metrics of the whole model, without codecs. Each stage evaluates some batches."""
+        """Assemble the model from its pipeline stages and return its validation metrics. Stages split the batches."""
         task = stage.split.whole
         mesh = worker.mesh.measuring()
         if any(x.is_meta for x in params.values()):
@@ -116,7 +116,7 @@ class ReplicaEvaluation:
         return report
 
     def local(self, state: WorkerState, stacked: Sequence[Tensor]) -> Values:
-        """Return this worker's shards of all parameters, including frozen ones."""
+        """Return this worker's shard of every parameter by name: those in ``stacked``, and ``state``'s frozen ones."""
         return {**self.layout.unstack(stacked), **state.still}
 
     @uniform
@@ -134,7 +134,7 @@ class ReplicaEvaluation:
     judged = get_eval_shards  # an alias for compatibility with earlier releases
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
-        """Return the stacked shards that the optimizers offer for evaluation, usually the parameters themselves."""
+        """Return the stacked parameter shards to validate: the trained ones, unless the optimizer has eval weights."""
         return [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
             for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)
@@ -150,7 +150,7 @@ class ReplicaEvaluation:
         return full
 
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
-        """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`).
+        """Return the bytes that a worker keeps between steps, by category, such as parameters and optimizer state.
 
         The padding of stacked parameters is reported separately, because it is an artifact of this implementation.
         """
@@ -171,7 +171,7 @@ class ReplicaEvaluation:
         return sizes
 
     async def advance_average(self, worker: Worker, state: WorkerState, step: int) -> WorkerState:
-        """Add the parameters after ``step`` to the weight average, if one is kept, and simulate the time."""
+        """Add the parameters after ``step`` to the EMA or SWA weight average, if any, and simulate that work's time."""
         if self.job.swa is None:
             return state._replace(averages=await self.averaged(worker, state.averages, state.params))
         if self.job.updates_average(step):
@@ -179,7 +179,7 @@ class ReplicaEvaluation:
         return self.update_average(worker, state, state.averages, step)
 
     def update_average(self, worker: Worker, state: WorkerState, previous: list[Tensor], step: int) -> WorkerState:
-        """Return ``state`` with a weight average that combines ``previous`` and the parameters after ``step``.
+        """Return ``state`` with its EMA or SWA weights set to a blend of the ``previous`` ones and its parameters.
 
         :meth:`train` already updates the average and records the cost. A schedule that changes the parameters
         afterwards calls this method with the average from before the step, so that the synchronized parameters are

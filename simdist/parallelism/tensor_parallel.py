@@ -1,4 +1,4 @@
-"""The collectives on the mesh axis ``tensor``, for plans of a model that is split as in :class:`TensorSplit`.
+"""The collectives of tensor parallelism, simulated on meta tensors for a model split as in :class:`TensorSplit`.
 
 A worker's part of the model is an ordinary task, which is sharded, reduced and updated like any other. This module adds
 the communication within the tensor-parallel group. Activations are sent unencoded, in the compute dtype. The
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Issue the tensor- and expert-parallel collectives of a segment's forward pass."""
+    """Simulate the tensor- and expert-parallel collectives in one part (``segment``) of the forward pass."""
     await expert_parallel.exchange_tokens(job, segment)
     for collectives in _list_collectives(job, segment):
         await _repeat_elementwise(worker, job, TENSOR_FORWARD, segment, collectives.redundant[0])
@@ -34,7 +34,7 @@ async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -
 
 
 async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Issue the tensor- and expert-parallel collectives of a segment's backward pass and its recomputation."""
+    """Simulate the tensor- and expert-parallel collectives in one part of backward, recomputation included."""
     await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())
@@ -44,7 +44,7 @@ async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPa
 
 
 async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
-    """All-reduce a unit's gradients of the normalization layers that each worker applies to only some activations."""
+    """Simulate the tensor-parallel all-reduce for an FSDP unit's norm layers that see only part of the activations."""
     if job.task.tensor_split is None:
         return
     numel = sum(prod(piece.shape) for piece in unit.pieces if piece.name in job.task.tensor_split.partial_gradients)
@@ -53,13 +53,13 @@ async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
 
 
 async def sum_squared_norm(job: Job) -> None:
-    """All-reduce the squared gradient norm over the tensor-parallel group, whose workers each hold a partial sum."""
+    """Simulate the all-reduce of the squared gradient norm, of which each tensor-parallel worker holds a part."""
     if job.task.tensor_split is not None:
         await _issue(job, "grad_clip", "norms", [TensorCollective("all_reduce", "total", 1, torch.float32)])
 
 
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
-    """Return the collectives of a segment. That of a pipeline stage may cover several segments of the model."""
+    """Return the tensor-parallel collectives for each part of the model's forward pass that ``segment`` covers."""
     if job.task.tensor_split is None or segment.stretch is None:
         return []
     covered = [segment.stretch] if job.stage is None else job.stage.segments[segment.stretch]

@@ -23,12 +23,13 @@ class Piece:
         shape: The parameter's shape with the sharded dimension moved to the front, as in its shards.
         rows: Rows per shard, including padding.
         synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes replicas.
-        wire: Payload kind that selects the codec, if the parameter is sent separately from the rest of its unit.
+        wire: The kind of tensor, which selects its encoding, if the parameter is sent separately from the rest of its
+            unit.
         trained: Whether the parameter requires a gradient.
         reached: Whether the loss ever depends on the parameter.
         dim: The position of the sharded dimension in the model's parameter.
         _placement: How tensor and expert parallelism divide the parameter. ``shape`` is then that of one part.
-        role: The role that selects the parameter's optimizer and compressor.
+        role: The kind of parameter, such as a hidden ``matrix``, which selects its optimizer and compressor.
     """
 
     name: str
@@ -57,16 +58,16 @@ class Piece:
 
     @cached_property
     def size(self) -> int:
-        """Number of elements in one shard, including padding."""
+        """Number of elements in one worker's shard of the parameter, including padding."""
         return self.rows * prod(self.shape[1:])
 
     @property
     def local_shape(self) -> tuple[int, ...]:
-        """Shape of one shard, including padding."""
+        """Shape of one worker's shard of the parameter, including padding."""
         return (self.rows, *self.shape[1:])
 
     def count_shards(self, mesh: MeshShape) -> int:
-        """Return the number of workers of a replica that gather the parameter together."""
+        """Return the number of workers over which the parameter is sharded, which expert parallelism reduces."""
         return mesh.shards // self.placement.experts
 
     def _get_shard_axis(self, worker: Worker) -> Axis:
@@ -85,14 +86,14 @@ class Piece:
         return chunks
 
     def _select_chunk(self, x: Tensor, index: int) -> Tensor:
-        """Return chunk ``index`` of :meth:`chunks` without padding all of ``x``, which would fragment the heap."""
+        """Return flat, padded shard ``index`` of the full ``x``. Padding all of ``x`` would fragment the heap."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         chunk = flat[..., index * self.size : (index + 1) * self.size]
         missing = self.size - chunk.shape[-1]
         return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
 
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
-        """Copy or add ``chunks(x)`` to ``out`` of shape ``[..., shards, size]``, without a padded temporary."""
+        """Copy or add the full tensor ``x`` to ``out`` as zero-padded flat shards ``[..., shards, size]``, in place."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         full, rest = divmod(flat.shape[-1], self.size or 1)
         write, flat = (Tensor.add_, flat.to(out.dtype)) if add else (Tensor.copy_, flat)
@@ -110,7 +111,7 @@ class Piece:
         return full.movedim(-len(self.shape), self.dim - len(self.shape)).contiguous() if self.dim else full
 
     def reorder(self, x: Tensor, source: Piece) -> Tensor:
-        """Convert ``x`` of shape ``source.shape``, another layout of the same parameter, to :attr:`shape`."""
+        """Permute a full parameter that has ``source``'s sharded dimension first to have this layout's first."""
         return x.movedim(0, source.dim).movedim(self.dim, 0)
 
     def local(self, chunk: Tensor) -> Tensor:
@@ -119,7 +120,7 @@ class Piece:
         return rows
 
     def zero_padding(self, x: Tensor, worker: Worker) -> Tensor:
-        """Return ``x``, this worker's shard, with zeros in the padding rows, which a lossy codec may have filled."""
+        """Return ``x``, this worker's shard, with zeros in the padding rows, which lossy encoding may have filled."""
         shards = self._get_shard_axis(worker)
         if self.rows * shards.size == self.shape[0]:
             return x

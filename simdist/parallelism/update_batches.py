@@ -1,4 +1,4 @@
-"""How many parameters of a stack an optimizer must update at once, which limits its overlap with the backward pass.
+"""How many stacked parameters an optimizer must update at once, which limits its overlap with the backward pass.
 
 The number is trusted for built-in optimizers, and for classes that set ``count_smallest_batch`` or ``elementwise``
 themselves. Any other subclass may have changed the update that its base class describes, so the inherited number is
@@ -28,7 +28,7 @@ BatchTest: TypeAlias = Callable[[Trial, int], bool]
 
 
 class SmallestBatch(NamedTuple):
-    """The fewest parameters of a stack that can be updated on their own.
+    """The fewest of a stack of same-shaped parameters that an optimizer can update separately from the rest.
 
     Attributes:
         obstacle: why the optimizer's own, smaller number was rejected, or None if it was accepted.
@@ -39,7 +39,7 @@ class SmallestBatch(NamedTuple):
 
 
 def are_independent(trial: Trial, size: int) -> bool:
-    """Return whether the update of each batch of ``size`` entries ignores the values of the other entries."""
+    """Test on random stacked parameters whether an optimizer updates each batch of ``size`` regardless of the rest."""
     names = trial.stack.names
     whole = trial.run().updates
     for number, first in enumerate(range(0, len(names), size)):
@@ -57,10 +57,10 @@ def _disturb_others(kept: Collection[str], factor: float, name: str, x: Tensor) 
 
 
 def are_divisible(trial: Trial, size: int) -> bool:
-    """Return whether each batch of ``size`` entries is independent, and gets the same update as a separate stack.
+    """Test on random stacked parameters whether an optimizer gives the same updates when run on ``size`` at a time.
 
-    Unlike :func:`are_independent`, this also rejects optimizers that draw random numbers for the whole stack, or that
-    use the stack's length or an entry's position.
+    This rejects optimizers whose update of one batch reads another, that draw random numbers for the whole stack, or
+    that use the stack's length or a parameter's position in it.
     """
     stack = trial.stack
     whole = trial.run().updates
@@ -72,7 +72,10 @@ def are_divisible(trial: Trial, size: int) -> bool:
 
 
 def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> SmallestBatch:
-    """Return the optimizer's smallest batch. If that is inherited and ``test`` fails, return the whole stack."""
+    """Return the fewest of the stacked parameters in ``a`` that their optimizer can update separately.
+
+    If a user's optimizer only inherits that number, it must pass ``test`` on small matrices, or else all are needed.
+    """
     count = a.count_smallest_batch()
     if count >= len(a.parameters) or declares(a.rule, "count_smallest_batch") or declares(a.rule, "elementwise"):
         return SmallestBatch(count)
@@ -87,14 +90,14 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Return the result of ``test`` on a scaled-down optimizer and stack, or None if no such version runs."""
+    """Run ``test`` of batch ``size`` on the optimizer ``rule`` with small random parameters; None if it cannot run."""
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))
 
 
 @contextmanager
 def preserve_rule(rule: Rule) -> Iterator[None]:
-    """On exit, restore the counters, caches and generators that an optimizer keeps outside its state."""
+    """On exit, restore the counters, caches and RNGs that the optimizer ``rule`` keeps in its own attributes."""
     with isolate_trials():
         backup = Backup(list(ObjectGraph([rule]).objects.values()))
         try:

@@ -12,8 +12,8 @@ from simdist.program.suspend import issue_wave
 async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = None) -> list[Any]:
     """Run coroutines concurrently and return their results in argument order, like ``asyncio.gather``.
 
-    The coroutines' pending requests are issued together, so collectives over all matrices of a model pay latency only
-    once. Their next requests are issued when all of those have completed.
+    The coroutines' pending operations are issued together, so collectives over all matrices of a model pay latency only
+    once. Their next operations are issued when all of those have completed.
 
     Args:
         at_once: Maximum number of active coroutines; the next one starts when one finishes. With a limit, each mesh
@@ -24,7 +24,7 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
 
 
 async def together_in_exchanges(*programs: Coroutine[Any, Any, Any]) -> list[Any]:
-    """Like :func:`together`, but delay collectives over replicas until every coroutine is at one or has finished.
+    """Run coroutines like ``asyncio.gather``, holding back cross-replica collectives until all reach one or finish.
 
     Independent messages between replicas are then sent at the same time, however much local work precedes each of them.
     """
@@ -36,7 +36,7 @@ async def _interleave(
     at_once: int | None,
     select: Callable[[Mapping[int, Wave]], dict[int, Wave]],
 ) -> list[Any]:
-    """Run the coroutines, each time issuing the pending requests of those that ``select`` returns."""
+    """Run coroutines to their results, in each turn issuing the awaited operations of those that ``select`` picks."""
     results: list[Any] = [None] * len(programs)
     waiting: dict[int, Wave] = {}
 
@@ -72,7 +72,7 @@ async def _interleave(
 
 
 def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Select the coroutines that wait for a collective within the replica, else those that compute, else all."""
+    """Pick the coroutines to resume: those awaiting a collective within the replica, else those computing, else all."""
 
     def rank(wave: Wave) -> int:
         axes = {request.axis.name for request in wave if isinstance(request, Collective)}

@@ -34,8 +34,8 @@ class Axis:
     """One worker's view of a mesh axis, with the collectives of its process group.
 
     ``worker.mesh.replicas``, ``worker.mesh.shards`` and a compressor's ``link.axis`` are axes. In each collective,
-    ``wire`` is the kind of payload, which selects the scenario's codec ``wire.KIND``, and ``part`` is a suffix for the
-    tensor's name in the ledger (the table of all communication).
+    ``wire`` is the kind of tensor, such as ``grads``, which selects its configured encoding, and ``part`` is a suffix
+    for the tensor's name in the log of transfers.
 
     Attributes:
         name: The name of the axis, such as ``replicas``, or of a subgroup.
@@ -57,7 +57,7 @@ class Axis:
 
     @property
     def one_hop(self) -> bool:
-        """Whether the axis has two replicas that average by exchanging whole payloads (``mesh.one_hop``)."""
+        """Whether this is a group of two replicas that average by swapping whole tensors instead of an all-reduce."""
         return takes_one_hop(self, self.label)
 
     def _label(self, part: str, wire: Wire | None) -> Label:
@@ -99,7 +99,7 @@ class Axis:
     def mean_request(
         self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[GradientReadiness, ...] = ()
     ) -> Reduce:
-        """Build the request that :meth:`mean` issues, without issuing it."""
+        """Return a description of an averaging all-reduce of ``x``, without running it."""
         return Reduce(self, x, mean=True, label=self._label(part, wire), gradients=gradients)
 
     async def all_gather(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> Any:
@@ -109,7 +109,7 @@ class Axis:
         return await issue_request(self.all_gather_request(x, dim, part=part, wire=wire))
 
     def all_gather_request(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> AllGather:
-        """Build the request that :meth:`all_gather` issues, without issuing it."""
+        """Return a description of an all-gather of ``x`` along ``dim`` (negative), without running it."""
         return AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire))
 
     async def reduce_scatter(
@@ -123,7 +123,7 @@ class Axis:
     def reduce_scatter_request(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
     ) -> ReduceScatter:
-        """Build the request that :meth:`reduce_scatter` issues, without issuing it."""
+        """Return a description of a reduce-scatter of ``x`` along ``dim`` (negative), without running it."""
         return ReduceScatter(self, x, dim=_from_end(dim), mean=mean, label=self._label(part, wire))
 
     async def all_to_all(
@@ -164,7 +164,7 @@ _ONE_STAGE = Axis("stages", 1, 0, lambda x, dim: x)
 
 @dataclass(frozen=True, eq=False)
 class Mesh:
-    """One worker's view of all mesh axes. In a pipeline, ``workers`` spans only the worker's own stage."""
+    """One worker's process groups, by mesh axis. In a pipeline, ``workers`` spans only the worker's own stage."""
 
     replicas: Axis
     shards: Axis
@@ -177,7 +177,7 @@ class Mesh:
         return Mesh(self.replicas.labelled(label), self.shards.labelled(label), self.workers.labelled(label), stages)
 
     def among(self, replicas: Sequence[int]) -> Mesh:
-        """Return the mesh of a subgroup (see :meth:`simdist.program.worker.Worker.among`)."""
+        """Return a mesh whose collectives span only the given ``replicas``, which must include this worker's."""
         own = self.replicas.index
         worker = self.workers.index
         ranks = sorted(map(int, replicas))

@@ -35,7 +35,7 @@ _SUBGROUP_NAME = re.compile(r"(replicas|stage_workers|workers)\[([0-9]+(?:,[0-9]
 
 @lru_cache(maxsize=4096)
 def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
-    """Return the mesh axis that ``name`` refers to, and the replicas of its subgroup or None for the whole axis.
+    """Split a process group's name into its mesh axis and the replicas that it is restricted to, or None for all.
 
     >>> parse_axis("shards"), parse_axis("replicas[0,2]")
     (('shards', None), ('replicas', (0, 2)))
@@ -70,29 +70,29 @@ class MeshShape:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """The constructor's arguments, with ``experts`` only if it is used."""
+        """The tuple ``(replicas, shards, stages, tensor)``, followed by ``experts`` if that is above 1."""
         sizes = self.replicas, self.shards, self.stages, self.tensor
         return (*sizes, self.experts) if self.experts > 1 else sizes
 
     @property
     def split_axes(self) -> tuple[str, ...]:
-        """The extra axes on which collectives run under tensor or expert parallelism."""
+        """The names of the extra mesh axes on which collectives run under tensor or expert parallelism."""
         tensor = ("stage_workers", "tensor") if self.tensor > 1 else ()
         return (*tensor, "expert_shards", "experts") if self.experts > 1 else tensor
 
     @property
     def per_stage(self) -> MeshShape:
-        """The mesh of one stage and one tensor-parallel slice. Each of its workers trains on its own batches."""
+        """The data-parallel submesh (replicas x shards) that trains one pipeline stage and tensor-parallel slice."""
         return MeshShape(self.replicas, self.shards)
 
     @property
     def owners(self) -> int:
-        """Number of ranks among which an optimizer divides per-matrix work: the shards, or the replicas under DDP."""
+        """Number of ranks over which an optimizer spreads whole matrices: the shards, or the replicas under DDP."""
         return self.shards if self.shards > 1 else self.replicas
 
     @cached_property
     def _dims(self) -> dict[str, tuple[int, int]]:
-        """The size and the stride of each dimension."""
+        """The size of each mesh dimension, and its stride in global worker indices."""
         return {
             "replicas": (self.replicas, self.stages * self.shards * self.tensor),
             "stages": (self.stages, self.shards * self.tensor),
@@ -118,7 +118,7 @@ class MeshShape:
         return range(first, first + size * stride, stride)
 
     def list_members(self, axis: str, worker: int) -> Sequence[int]:
-        """Return the same as :meth:`group`, for an ``axis`` that may also be a subgroup.
+        """Return the workers in ``worker``'s process group along ``axis``, which may name only some replicas.
 
         >>> MeshShape(3, 2).list_members("replicas[0,2]", 5), MeshShape(3, 2).list_members("workers[0,2]", 5)
         ([1, 5], [0, 1, 4, 5])

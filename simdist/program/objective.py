@@ -24,7 +24,7 @@ UNLABELED_LOSS = -0.0
 
 
 def is_unlabeled(loss: Tensor) -> bool:
-    """Return whether the loss of one micro-batch is :data:`UNLABELED_LOSS`."""
+    """Return whether a micro-batch's loss is -0.0, the value that marks a batch without labels."""
     return not loss.is_meta and (value := loss.item()) == 0 and math.copysign(1, value) < 0
 
 
@@ -124,7 +124,7 @@ class Objective:
         return self.trained is None or name in self.trained
 
     def override(self, **fields: Any) -> Objective:
-        """Return a copy with ``fields`` replaced. Engines evaluate the copy one worker at a time."""
+        """Return a copy with ``fields`` replaced, and without the options that batch several workers' passes."""
         return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 
 

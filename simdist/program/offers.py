@@ -1,8 +1,8 @@
-"""Work that a worker offers to its engine, which may do it once, or in one batch, for many workers.
+"""Work that a worker offers to the engine that executes it, which may do it once, or in one batch, for many workers.
 
-Unlike a request, such as a collective, an offer takes no simulated time and is not recorded. If the engine declines it,
-the worker does the work itself. Only workers that do not run in lockstep make offers, because lockstep engines already
-share such work.
+Unlike a collective or a simulated computation, an offer takes no simulated time and is not recorded. If the engine
+declines it, the worker does the work itself. Only workers that advance independently make offers, because engines that
+advance all workers together already share such work.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ AsyncFn = TypeVar("AsyncFn", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(frozen=True, eq=False)
 class UniformCall(Offer):
-    """A call of a function that is marked with :func:`uniform`, with all arguments by name."""
+    """A call, with arguments by name, that a run on meta tensors may execute once and reuse for other workers."""
 
     function: Callable[..., Coroutine[Any, Any, Any]]
     arguments: dict[str, Any]
@@ -33,7 +33,7 @@ class UniformCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class GradientCall(Offer):
-    """A forward and backward pass, with the arguments of :meth:`simdist.program.worker.WorkerOps.gradients`."""
+    """A worker's forward and backward pass, offered to the execution engine to batch with those of other workers."""
 
     objective: Objective
     params: Params
@@ -42,10 +42,11 @@ class GradientCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class StepCall(GradientCall):
-    """The training step ``train(worker, state, step)`` of a single-worker replica, with one pass of ``objective``.
+    """A training step ``train(worker, state, step)``, offered to the execution engine to batch with other workers'.
 
-    Scalar tensors in ``state`` must be equal on all workers that offer the same step. A worker offers at most one step.
-    The parameters come from ``state``; only the shapes and dtypes of ``params`` matter.
+    The worker must be a whole replica, and the step one pass of ``objective``. Scalar tensors in ``state`` must be
+    equal on all workers that offer the same step. A worker offers at most one step. The parameters come from ``state``;
+    only the shapes and dtypes of ``params`` matter.
     """
 
     train: Callable[..., Coroutine[Any, Any, Any]]
@@ -55,7 +56,7 @@ class StepCall(GradientCall):
 
 
 class StepResult(NamedTuple):
-    """The state and report of a :class:`StepCall`, and the compute requests that the step issued."""
+    """One worker's result of a batched training step: new state, metrics, and the computations still to be timed."""
 
     state: Any
     report: dict[str, Any]
@@ -63,7 +64,7 @@ class StepResult(NamedTuple):
 
 
 async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
-    """Offer a step for batching with other workers; return its state and report, or None if the engine declines."""
+    """Ask the engine to batch a training step with other workers'; return the new state and metrics, or else None."""
     if (answer := await issue_offer(call)) is None:
         return None
     state, report, waves = answer[0]
@@ -73,9 +74,9 @@ async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
 
 
 def uniform(function: AsyncFn) -> AsyncFn:
-    """Mark an async function that issues the same requests on all workers whose arguments have the same shapes.
+    """Mark an async function that communicates and computes alike on all workers whose arguments have equal shapes.
 
-    A dry run (on meta tensors) then executes the function once and reuses its requests and result for the other
+    A dry run (on meta tensors) then executes the function once and reuses its operations and result for the other
     workers. The function must have a parameter ``worker`` and no side effects. A call is not shared if it reads the
     worker's index or ranks, sends or receives a message, or has an argument other than ``self`` that is not made of
     tensors and plain values.
@@ -96,6 +97,6 @@ def uniform(function: AsyncFn) -> AsyncFn:
 
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:
-    """Return ``worker.ops.gradients(objective, params, buffers)``, which the engine may batch with other workers'."""
+    """Run forward and backward on the loss ``objective`` and return the gradients, possibly batched across workers."""
     answer = await issue_offer(GradientCall(objective, params, buffers)) if worker.ops.offers_gradients else None
     return worker.ops.gradients(objective, params, buffers) if answer is None else cast("Gradients", answer[0])

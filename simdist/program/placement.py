@@ -10,9 +10,9 @@ from simdist.program.worker import Worker
 
 
 class Placement(NamedTuple):
-    """The division of a parameter into parts that, unlike FSDP shards, are never gathered for forward.
+    """How tensor and expert parallelism divide a parameter. Unlike FSDP shards, these parts are never gathered.
 
-    All ranks of a group send the same shapes, and a plan has no values, so rank 0 represents all of them.
+    All ranks of a group send the same shapes, and only runs on meta tensors use this, so rank 0 represents all of them.
 
     Attributes:
         tensor: The number of slices on the axis ``tensor``.
@@ -29,15 +29,15 @@ class Placement(NamedTuple):
         return tuple(n * self.tensor if dim == self.tensor_dim else n for dim, n in enumerate(shape, -len(shape)))
 
     def make_tensor_axis(self, worker: Worker) -> Axis:
-        """Return the tensor-parallel axis, whose transfers are logged under the label of ``worker``."""
+        """Return the tensor-parallel process group as seen from rank 0, logging its transfers as ``worker`` does."""
         return Axis.from_rank("tensor", self.tensor, 0, worker.mesh.workers.label)
 
     def restrict_mesh(self, mesh: MeshShape) -> MeshShape:
-        """Return the shape of the submesh whose workers replicate and shard the same part of the parameter."""
+        """Return the shape of the submesh that holds the same experts of this parameter; ``mesh`` if none are split."""
         return mesh if self.experts == 1 else MeshShape(mesh.replicas, mesh.shards // self.experts)
 
     def restrict_worker(self, worker: Worker) -> Worker:
-        """Return a copy of ``worker`` whose shard axis spans only the shards of :meth:`restrict_mesh`."""
+        """Return ``worker`` with its shard group narrowed to the ranks that hold the same experts of this parameter."""
         if self.experts == 1:
             return worker
         shards = worker.mesh.shards

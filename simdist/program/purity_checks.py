@@ -51,7 +51,7 @@ def _clone(value: Any) -> Any:
 
 
 def skip_purity_checks() -> None:
-    """Disable the checks in this thread, for when other threads may modify its inputs or use torch's global RNG."""
+    """Stop checking, in this thread, that optimizers and compressors leave their inputs and the global RNG alone."""
     _is_concurrent.set(True)
 
 

@@ -17,9 +17,9 @@ RANK_LOSS = "_rank_loss"
 def report_rank_loss(
     worker: Worker, names: Sequence[str], step: int, kept: Tensor, rank: Tensor | int, nonzero: Tensor
 ) -> None:
-    """Report each matrix whose update has less than half the target rank. Nothing is communicated.
+    """Log each weight matrix whose low-rank update has under half the target rank, so that the run can warn of it.
 
-    Only worker 0 reports, also when workers are stacked, so all engines give the same reports.
+    Nothing is communicated. Only worker 0 logs, so the reports do not depend on how the workers are executed.
 
     Args:
         names: Names of the stacked matrices. Any matrices beyond ``len(names)`` are padding.

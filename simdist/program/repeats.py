@@ -1,4 +1,4 @@
-"""Loops whose iterations issue the same requests, so that a dry run (on meta tensors) can skip most of them."""
+"""Loops whose iterations issue the same operations, so that a dry run (on meta tensors) can skip most of them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _PLAIN_TYPES = frozenset({bool, int, float, str, type(None), torch.dtype, torch.
 
 
 class NotComparableError(Exception):
-    """Raised for a value that cannot be summarized: a large non-meta tensor, or an object of an unknown type."""
+    """Raised for a value that cannot be made into a cache key: a large non-meta tensor, or one of an unknown type."""
 
 
 def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
@@ -48,7 +48,7 @@ def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
 
 
 def summarize_state(state: Any) -> Hashable | None:
-    """Return a key that is equal for states that a dry run cannot tell apart, or None if there is no such key."""
+    """Return a cache key from a nested value's tensor shapes and non-meta values, or None if that is impossible."""
     values: list[Hashable] = []
     try:
         with torch._C.DisableTorchFunction():  # a dry run would otherwise count this as a read by the program
@@ -64,11 +64,14 @@ class _IterationStart(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class RepeatOffer(Offer):
-    """An offer to record a loop's latest iteration ``count`` more times. An engine accepts with ``(True,)``.
+    """Asks the engine of a meta-tensor run to log a loop's last iteration ``count`` more times, without running it.
+
+    The engine accepts with ``(True,)``.
 
     Attributes:
-        state: Summary (see :func:`summarize_state`) of the state that is carried into the next iteration.
-        starts: The wave count and state at the start of each earlier iteration. All offers of a loop share this list.
+        state: A cache key of the values that are carried into the next iteration.
+        starts: The length of the worker's operation log, and ``state``, at the start of each earlier iteration. All
+            offers of a loop share this list.
     """
 
     count: int
@@ -76,9 +79,9 @@ class RepeatOffer(Offer):
     starts: list[_IterationStart] = field(default_factory=list)
 
     def find_repeated(self, issued: Sequence[Any]) -> slice | None:
-        """Return the slice of ``issued`` (the worker's waves so far) to repeat, or None if the loop must go on.
+        """Return the slice of the operation log ``issued`` that the loop's last iteration added, if it will repeat.
 
-        The latest iteration is repeated if it issued the same waves as the one before, and neither changed the state.
+        It will if it issued the same operations as the one before, and neither changed the loop's state; else None.
         """
         self.starts.append(_IterationStart(len(issued), self.state))
         if len(self.starts) < 3:
@@ -90,10 +93,10 @@ class RepeatOffer(Offer):
 
 
 class RepeatedLoop:
-    """A loop that calls :meth:`skips` at the start of each iteration. Only dry runs skip iterations.
+    """Lets a run on meta tensors skip a loop's identical iterations. Call :meth:`skips` at the start of each.
 
     Args:
-        is_regular: Whether an iteration's requests depend on nothing but the state that it passes to :meth:`skips`.
+        is_regular: Whether an iteration's operations depend only on the state that it passes to :meth:`skips`.
     """
 
     def __init__(self, worker: Worker, is_regular: bool = True) -> None:
@@ -102,10 +105,10 @@ class RepeatedLoop:
         self._skipped = 0
 
     async def skips(self, remaining: int, state: Any = None) -> bool:
-        """Return whether the engine has already recorded this iteration.
+        """Return whether to skip this loop iteration, because an earlier one's operations were logged in its place.
 
         Args:
-            remaining: Number of iterations, from this one on, that issue the same requests as the previous one.
+            remaining: Number of iterations, from this one on, that issue the same operations as the previous one.
             state: The state that is carried into this iteration, as tensors and plain values.
         """
         if self._offers and not self._skipped and remaining > 0:
@@ -129,11 +132,11 @@ async def repeat_each(
     last_differs: bool,
     get_state: Callable[[], Any] = tuple,
 ) -> list[R]:
-    """Return ``[await run(item) for item in items]``. A dry run repeats the latest result for the items that it skips.
+    """Return ``[await run(item) for item in items]``; on meta tensors, identical iterations reuse the last result.
 
     Args:
-        is_regular, get_state: See :class:`RepeatedLoop`.
-        last_differs: Whether the last item issues different requests from the others.
+        is_regular: Whether an iteration's collectives and computations depend only on the result of ``get_state()``.
+        last_differs: Whether the last item issues different operations from the others.
     """
     loop = RepeatedLoop(worker, is_regular)
     results: list[R] = []

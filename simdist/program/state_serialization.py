@@ -34,7 +34,7 @@ class DynamicState(dict[str, Any]):
 
 
 def to_plain(state: Any) -> PlainData:
-    """Convert a state to plain data: named tuples become dicts and tuples become lists.
+    """Convert nested training state for ``torch.load(weights_only=True)``: named tuples to dicts, tuples to lists.
 
     Tensors are detached but not copied, so serialize them before the next step. The exceptions are views of a
     larger storage and expanded tensors: ``torch.save`` would write the whole storage, or lose the expansion.
@@ -46,11 +46,11 @@ def to_plain(state: Any) -> PlainData:
 
 
 def from_plain(like: T, plain: PlainData) -> T:
-    """Rebuild a state from the output of :func:`to_plain`, using ``like`` as a template.
+    """Rebuild nested training state from the dicts and lists of a checkpoint, with the container types of ``like``.
 
     ``like`` is any state for the same optimizer and parameters, such as a freshly initialized one. Each tensor is moved
     to the device of its counterpart in ``like`` and must match its dtype and number of dimensions. Sizes may differ,
-    because ranks can be adaptive. A field that is None in ``like`` must be None.
+    because low-rank factors can grow or shrink. A field that is None in ``like`` must be None.
 
     Raises:
         ProgramError: If a field is missing or unknown, or has a different length, type, dtype or number of dimensions.
@@ -60,7 +60,7 @@ def from_plain(like: T, plain: PlainData) -> T:
 
 
 def iter_tensors(state: Any) -> Iterator[Tensor]:
-    """Yield every tensor in a nested state, in field order."""
+    """Yield every tensor in nested tuples, lists and dicts, in order."""
     pending = [state]
     while pending:
         if isinstance(item := pending.pop(), (tuple, list)):
@@ -72,17 +72,17 @@ def iter_tensors(state: Any) -> Iterator[Tensor]:
 
 
 def count_bytes(state: Any) -> int:
-    """Return the total size in bytes of the tensors in a nested state."""
+    """Return the total size in bytes of the tensors in nested tuples, lists and dicts."""
     return sum(x.numel() * x.element_size() for x in iter_tensors(state))
 
 
 def find_device(state: Any) -> torch.device:
-    """Return the device of the first tensor in a nested state that is not on the CPU, or the CPU if there is none."""
+    """Return the device of the first non-CPU tensor in nested tuples, lists and dicts, or the CPU if there is none."""
     return next((x.device for x in iter_tensors(state) if not x.is_cpu), CPU)
 
 
 def copy_containers(state: Any) -> Any:
-    """Copy the containers of a nested state, sharing its tensors with the original."""
+    """Copy nested tuples, lists and dicts, sharing their tensors with the original."""
     if not isinstance(state, (dict, list, tuple)):
         return state
     if isinstance(state, dict):

@@ -1,4 +1,4 @@
-"""The primitives through which a worker program suspends and passes requests to its engine."""
+"""The primitives by which a worker's coroutine suspends and hands operations to the engine that executes it."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from simdist.program.requests import Offer, Request, Wave
 
 @types.coroutine
 def issue_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
-    """Issue several requests concurrently and return their results, in order, once all have completed."""
+    """Suspend the worker until several concurrent operations, such as collectives, finish; return their results."""
     answers = yield wave
     return answers
 
 
 async def issue_offer(offer: Offer) -> tuple[Any, ...] | None:
-    """Offer work to the engine in place of a wave, and return ``(result,)``, or None if the engine declines."""
+    """Ask the execution engine to do work that workers can share; return ``(result,)``, or None if it declines."""
     return await issue_wave(cast("Wave", offer))
 
 
 async def issue_request(request: Request) -> Any:
-    """Issue one request and wait for its result."""
+    """Suspend the worker until one collective, message or simulated computation finishes, and return its result."""
     (answer,) = await issue_wave((request,))
     return answer

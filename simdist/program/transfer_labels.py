@@ -1,4 +1,4 @@
-"""Labels that identify a transfer in the ledger (the table of all communication) and select its codec."""
+"""Labels that identify a transfer in the log of all communication and select how its tensor is encoded."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class ExchangeOptions(NamedTuple):
     """The settings that determine which collectives carry the messages between replicas.
 
     Attributes:
-        one_hop: Whether two replicas average by exchanging their payloads (``mesh.one_hop``).
-        sends_padding: Whether the all-zero matrices that pad a stack are sent too (``mesh.send_padding``).
+        one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
+        sends_padding: Whether the all-zero matrices that pad a stack of same-shaped parameters are sent too.
     """
 
     one_hop: bool = False
@@ -47,19 +47,19 @@ DEFAULT_OPTIONS = ExchangeOptions()
 
 @dataclass(frozen=True)
 class Label:
-    """Metadata that identifies a transfer in the ledger (the table of all communication) and selects its codec.
+    """Metadata that identifies a transfer in the ledger (the log of all communication) and selects its encoding.
 
     Attributes:
-        purpose: Value of the ledger's ``purpose`` column.
-        tensor: Value of the ledger's ``tensor`` column.
-        wire: Payload kind (``params``, ``grads``, ``factors``, ...), which the scenario's ``wire.*`` keys map to a
-            codec. Use ``packed`` for payloads that the program encodes itself.
-        encoding: For ``packed`` payloads, the value of the ledger's ``codec`` column.
+        purpose: Why the tensor is sent, such as ``grad_reduce``.
+        tensor: The name under which the tensor is logged.
+        wire: Payload kind (``params``, ``grads``, ``factors``, ...), which the scenario's ``wire.*`` keys map to an
+            encoding. Use ``packed`` for payloads that the caller has already encoded.
+        encoding: For ``packed`` payloads, the name of the encoding to log.
         encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
-        method: Name of the run's optimizer, if it issued the request (see :mod:`simdist.timing.compute.profiles`).
+        method: Name of the run's optimizer, if it issued the operation; used to look up measured compute times.
         options: How replicas exchange their messages.
-        scope: The parameters that the request works on, or None if it may depend on all earlier requests.
+        scope: The parameters that the operation works on, or None if it may depend on all earlier operations.
     """
 
     purpose: str = "optimizer"
@@ -89,5 +89,5 @@ def cached_label(
     options: ExchangeOptions = DEFAULT_OPTIONS,
     scope: Scope | None = None,
 ) -> Label:
-    """Return a cached :class:`Label`, since thousands of workers each build about 60 labels per step."""
+    """Return a cached label for logging and encoding a transfer; each worker needs about 60 of them per step."""
     return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope)

@@ -1,4 +1,4 @@
-"""The worker handle, through which a program communicates, computes gradients and simulates compute time."""
+"""The worker handle, through which training code communicates, computes gradients and simulates compute time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Worker:
         count: Total number of workers (the world size).
         mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
-        dealer: The original shard axis, set by :meth:`with_whole_matrices`.
+        dealer: The original shard axis, after :meth:`with_whole_matrices` has set that of ``mesh`` to size one.
         peers: Maps the peer index that :meth:`send` and :meth:`receive` take to a worker index in the whole run. None
             if the two are equal.
         pipeline: For each stage, the run-wide index of this worker's counterpart. Set by :meth:`within_stage`.
@@ -56,7 +56,8 @@ class Worker:
     ) -> Worker:
         """Return a copy whose transfers and compute are logged under the given purpose and tensor name.
 
-        ``wire`` is the payload kind that selects the codec; see :class:`Label` for the other arguments.
+        ``wire`` is the kind of tensor, which selects its encoding. ``encoding`` names that of an already encoded
+        tensor, and ``method`` the optimizer that is running.
         """
         old = self.mesh.workers.label
         return self._with_label(
@@ -64,16 +65,16 @@ class Worker:
         )
 
     def with_options(self, options: ExchangeOptions) -> Worker:
-        """Return a copy whose collectives between replicas use ``options``, which :meth:`labelled` preserves."""
+        """Return a copy with new ``options`` for how replicas exchange tensors, which relabeled copies inherit."""
         return self._with_label(replace(self.mesh.workers.label, options=options))
 
     @property
     def scope(self) -> Scope | None:
-        """The parameters that this handle's requests work on, or None if they may depend on all earlier requests."""
+        """The model parameters on which this handle's operations depend; None if they wait for all earlier work."""
         return self.mesh.workers.label.scope
 
     def with_scope(self, scope: Scope | None) -> Worker:
-        """Return a copy whose requests depend only on the parameters in ``scope``. :meth:`labelled` preserves it."""
+        """Return a copy whose operations are timed as depending only on the model parameters in ``scope``."""
         old = self.mesh.workers.label
         if scope is old.scope:
             return self
@@ -89,11 +90,11 @@ class Worker:
         return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)
 
     def measuring(self, now: bool) -> Worker:
-        """Return a copy with diagnostics enabled or disabled for the coming step."""
+        """Return a copy that tells optimizers whether to log diagnostic statistics in the coming step."""
         return replace(self, measures=now)
 
     def observe(self, **values: Any) -> None:
-        """Record a row for ``diagnostics.parquet``. Values are tensors or numbers."""
+        """Log named tensors or numbers as one row of the run's ``diagnostics.parquet``."""
         self.observations.append(values)
 
     def with_whole_matrices(self) -> Worker:
@@ -107,7 +108,7 @@ class Worker:
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Return the entries of ``x`` for the matrices on this shard, after :meth:`with_whole_matrices`.
+        """Return this worker's chunk of ``x`` if each shard holds different whole matrices, and otherwise all of it.
 
         Dimension ``dim`` (negative) of ``x`` has one entry for each matrix on any shard.
         """
@@ -131,14 +132,15 @@ class Worker:
 
     @cached_property
     def _within(self) -> dict[str, Worker]:
-        """The results of :meth:`within`, which schedules call in every step."""
+        """Cached copies of this handle that communicate along only one mesh axis, by the name of that axis."""
         return {}
 
     def among(self, replicas: Sequence[int]) -> Worker:
         """Return a copy whose ``mesh.replicas`` and ``mesh.workers`` span only a subgroup of the replicas.
 
         Only the subgroup's members take part in collectives and in validation, ranked in ascending order. ``index``,
-        ``count`` and the peers of messages still refer to the whole run. The schedule must set ``uniform = False``.
+        ``count`` and the peers of messages still refer to the whole run. The schedule must let workers issue different
+        operations (``uniform = False``).
 
         Args:
             replicas: Ranks on the current ``mesh.replicas``, including this worker's.
@@ -150,10 +152,10 @@ class Worker:
         return replace(self, mesh=mesh, ops=self.ops.split_evaluation(mesh.workers.index, mesh.workers.size))
 
     def within_stage(self, shape: MeshShape) -> Worker:
-        """Return a copy that sees only its own stage of the mesh ``shape``, as a mesh of replicas and shards.
+        """Return a copy that sees only the replicas and shards of its own pipeline stage in the mesh ``shape``.
 
-        ``index``, ``count``, ``mesh.workers`` and the peers of messages refer to that stage, so a program that knows
-        nothing about pipelines can train it. The other stages are reached by ``mesh.stages`` and :meth:`across_stages`.
+        ``index``, ``count``, ``mesh.workers`` and the peers of messages refer to that stage, so code that knows nothing
+        about pipelines can train it. The other stages are reached by ``mesh.stages`` and :meth:`across_stages`.
         """
         assert self.index is not None
         peers = shape.group("stage_workers", self.index)
@@ -169,18 +171,18 @@ class Worker:
         return replace(self, index=index, count=count, mesh=mesh, ops=ops, peers=peers, pipeline=pipeline)
 
     def across_stages(self) -> Worker:
-        """Return a copy whose messages are addressed by stage index, to this worker's counterpart in that stage."""
+        """Return a copy whose messages are addressed by pipeline stage, to this worker's counterpart in that stage."""
         rest = self.observations, self.measures, self.dealer, self.pipeline, self.pipeline
         return Worker(self.index, self.count, self.mesh, self.seed, self.ops, *rest)
 
     def without_stages(self) -> Worker:
-        """Return a copy whose collectives along ``mesh.stages`` are no-ops."""
+        """Return a copy whose collectives across pipeline stages are no-ops."""
         return replace(self, mesh=replace(self.mesh, stages=replace(self.mesh.stages, size=1, index=0)))
 
     def alone(self) -> Worker:
         """Return a copy on a single-worker mesh, where all collectives are no-ops.
 
-        A parameter server runs its optimizer this way. The stacked engine does not support it.
+        A parameter server runs its optimizer this way. Batched workers do not support it.
         """
         return replace(self, mesh=self.mesh.alone(), count=1, ops=self.ops.alone())
 

@@ -1,4 +1,4 @@
-"""The interface of the local operations that each engine provides for its workers."""
+"""The interface of the local operations that each execution engine provides for its workers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Gradients(Protocol):
     """A worker's gradients. An engine that vectorizes workers computes them lazily, when they are reduced."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
-        """Return ``pack(gradients)`` as a possibly deferred value that can be passed to a collective.
+        """Return ``pack(gradients)``, the gradients as one tensor, or a lazy stand-in that a collective accepts.
 
         Args:
             use: The reduction that the value will enter, or ``"own"`` if per-worker values are needed. This hint lets a
@@ -34,7 +34,7 @@ class Gradients(Protocol):
         """
 
     def loss(self) -> Any:
-        """Return this worker's training loss as a possibly deferred value that can be passed to a collective.
+        """Return this worker's training loss, as a tensor or a lazy stand-in that a collective accepts.
 
         The dtype is at least float32. The loss is a vector if the objective also tracks which parameters were used.
         """
@@ -43,11 +43,11 @@ class Gradients(Protocol):
         """Return this worker's updated model buffers. Must be called after all calls to :meth:`packed`."""
 
     def release(self) -> None:
-        """Allow the engine to free the unpacked gradients. :meth:`packed` must not be called afterwards."""
+        """Allow the per-parameter gradients to be freed. No more flat buffers can be packed from them afterwards."""
 
 
 class WorkerOps(ABC):
-    """The engine-specific local operations behind a :class:`Worker`. None of them suspends the program."""
+    """A worker's operations without communication, such as forward and backward, as each engine implements them."""
 
     #: Which work the program offers to the engine before doing it itself (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
@@ -56,23 +56,23 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        """Return ``make(index)`` for this worker's index, or the stacked results if the handle is for many workers."""
+        """Return ``make(index)`` for this worker's index, or the stacked results if many workers run as one batch."""
 
     @abstractmethod
     def alike(self, x: Tensor) -> Tensor:
-        """Mark ``x`` as identical on all workers; vectorized engines prepend size-one replica and shard dims."""
+        """Mark ``x`` as identical on all workers; if workers are batched, prepend size-one replica and shard dims."""
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Remove the size-one replica and shard dimensions that :meth:`alike` adds on a vectorized engine."""
+        """Remove the leading size-one replica and shard dimensions that shared tensors have if workers are batched."""
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:
-        """Return the size of ``x`` in bytes per worker."""
+        """Return the bytes of ``x`` that one worker holds, even if ``x`` stacks the tensors of many workers."""
 
     @abstractmethod
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> Gradients:
-        """Return the gradients of ``objective`` with respect to its trainable parameters.
+        """Run forward and backward on the loss that ``objective`` specifies, and return the parameters' gradients.
 
         Args:
             params: Full parameters, including frozen ones.
@@ -81,7 +81,7 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
-        """Evaluate this worker's share of ``batches`` and return one loss per batch, zero for the other batches.
+        """Return one validation loss per batch: from ``judge`` for this worker's share of ``batches``, else zero.
 
         Summing the result over all workers gives every batch's loss, bitwise independent of the number of workers.
 
@@ -90,27 +90,27 @@ class WorkerOps(ABC):
         """
 
     def with_stacked_loss(self, loss: StackedLossFn | None) -> WorkerOps:
-        """Return operations whose :meth:`evaluate` may compute several batches at once with ``loss``, if given."""
+        """Return a variant of this object that may validate several batches in one call of ``loss``, if given."""
         return self
 
     @abstractmethod
     def alone(self) -> WorkerOps:
-        """Return the operations for a single-worker mesh (see :meth:`Worker.alone`)."""
+        """Return a variant of this object for a worker that acts as the only one, such as a parameter server."""
 
     def with_batches_of(self, index: int) -> WorkerOps:
-        """Return operations whose :meth:`gradients` use the batches of worker ``index``."""
+        """Return a variant of this object that computes gradients on the training batches of worker ``index``."""
         raise ProgramError("this engine cannot reassign batches; expected a schedule with uniform = False")
 
     def renumber(self, index: int, count: int) -> WorkerOps:
-        """Return the operations of worker ``index`` among ``count`` (see :meth:`Worker.within_stage`)."""
+        """Return a variant of this object that acts as worker ``index`` of the ``count`` in one pipeline stage."""
         raise ProgramError("this engine cannot run pipeline stages; expected workers that are not in lockstep")
 
     def split_evaluation(self, rank: int, count: int) -> WorkerOps:
-        """Return operations whose :meth:`evaluate` acts as ``rank`` of ``count`` ranks (see :meth:`Worker.among`)."""
+        """Return a variant of this object that validates the share of batches of ``rank`` among ``count`` ranks."""
         return self
 
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
-        """Return ``function(*operands)`` as a possibly deferred value that can be passed to one collective.
+        """Return ``function(*operands)``, or a lazy stand-in for it that can be passed to one collective.
 
         A vectorized engine evaluates it for a few workers at a time when the collective executes, because the data that
         all workers send can be much larger than their state.
@@ -130,9 +130,9 @@ class WorkerOps(ABC):
         return function(x)
 
     def start_reduction(self, x: Any, use: UsageHint, key: Hashable, owned: bool = False) -> Any:
-        """Return a placeholder for ``x`` that is valid only as the input of ``use``, if ``use`` is a reduction.
+        """Announce that ``x`` will enter the reduction ``use``; return ``x`` or a placeholder to pass in its place.
 
-        The engine may sum ``x`` immediately, so that it does not hold every worker's value until the request is issued.
+        The engine may sum ``x`` immediately, so that it does not hold every worker's value until the collective runs.
 
         Args:
             key: Distinguishes the values that a worker starts to reduce at the same time.
@@ -141,9 +141,9 @@ class WorkerOps(ABC):
         return x
 
     def find_partial_sum(self, use: UsageHint, key: Hashable) -> Tensor | None:
-        """Return the running sum to which :meth:`start_reduction` would add an ``owned`` value as it is, or None.
+        """Return a running sum of other workers' inputs to the upcoming reduction ``use``, or None if unavailable.
 
-        The caller may add its value to this sum piece by piece, and pass the sum to :meth:`start_reduction` instead.
+        To save a copy, the caller may add its own input to this sum and pass the sum to :meth:`start_reduction`.
         """
         return None
 
@@ -156,7 +156,7 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def realize(self, x: Any) -> Tensor:
-        """Materialize a deferred value. A tensor is returned unchanged."""
+        """Return the tensor that a lazy value, such as a loss or gradient buffer, stands for, or a tensor as is."""
 
 
 class SingleWorkerOps(WorkerOps):

@@ -45,7 +45,7 @@ class Progress:
         self._task = self._bar.add_task(title, total=steps, note=starting)
 
     def show(self, row: Mapping[str, Any]) -> None:
-        """Update the bar from the latest ``steps.parquet`` row."""
+        """Update the bar with the latest step's number, training loss, simulated time and bytes sent."""
         loss = row.get("train_loss")
         note = "  ".join(
             [
@@ -113,7 +113,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     """Print the summary table of a run.
 
     Args:
-        free: whether to add a note that compression time was excluded.
+        free: whether to add a note that the simulated time leaves out compression work.
         stages: the number of pipeline stages.
     """
     table = Table(title=folder.name, show_header=False, title_justify="left")
@@ -156,7 +156,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
 
 
 def format_epsilon(epsilon: float) -> str:
-    """Format an upper bound on epsilon, rounded up.
+    """Format a differential privacy epsilon with three decimals, rounded up so that it stays an upper bound.
 
     >>> format_epsilon(2.2851)
     '2.286'

@@ -36,13 +36,13 @@ class RunCallbacks:
     on_accepted: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
-        """Reject unusable trackers and callbacks before the run starts."""
+        """Raise InputError for an unusable experiment tracker or an ``on_step`` that is not callable."""
         chosen(self.track)
         if self.on_step is not None and not callable(self.on_step):
             raise InputError(f"on_step: got {self.on_step!r}; expected a function that takes a row of steps.parquet")
 
     def call_on_step(self, row: Mapping[str, Any]) -> tuple[bool, dict[str, float]]:
-        """Call the user's ``on_step`` and return whether to stop the run, and extra columns for the step's ``row``.
+        """Call the user's ``on_step`` with a step's metrics; return whether to stop the run, and metrics to add.
 
         Raises:
             RunError: if the callback raises or returns an invalid value.

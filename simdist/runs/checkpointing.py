@@ -41,7 +41,7 @@ UNSAVED_STATE = "cannot be saved"
 
 
 class RunRecord(Protocol):
-    """A running engine with its metrics, bytes and simulated time since step 1. The driver advances and saves it."""
+    """The interface by which the training loop advances and saves a run: its workers, metrics and simulated clock."""
 
     @property
     def engine(self) -> BaseEngine: ...
@@ -51,7 +51,7 @@ class RunRecord(Protocol):
 
     @property
     def step(self) -> int:
-        """The last recorded step."""
+        """The number of the last training step whose results are recorded."""
 
     @property
     def program(self) -> Recording: ...
@@ -60,19 +60,19 @@ class RunRecord(Protocol):
     def clock_state(self) -> dict[str, Any]: ...
 
     def start(self, checkpoint: Checkpoint | None, saver: RunCheckpointer) -> None:
-        """Prepare the step after ``checkpoint``, or step 1."""
+        """Restore the workers and metrics from ``checkpoint``, or prepare to train from step 1 if it is None."""
 
     def advance(self, may_begin: StepGate) -> bool:
         """Run to the next point at which a checkpoint can be saved; return False if the run had already finished."""
 
     def is_intact(self) -> bool:
-        """Return whether the last recorded step can still be saved after a failure."""
+        """Return whether, after a failure, the workers' state of the last recorded step can still be checkpointed."""
 
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Store the workers' states in ``folder``, and return each range of workers with its stored block."""
+        """Save the workers' training states in ``folder``; return each range of workers with where it is stored."""
 
     def finish(self) -> dict[str, Any]:
-        """Complete the ledger and the trace, and return further entries of ``summary.json``."""
+        """Complete the transfer log and timeline after the last step, and return extra entries for ``summary.json``."""
 
     def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
         """Return the parameters after the last recorded step, and the peak memory in bytes."""
@@ -143,7 +143,7 @@ class RunCheckpointer:
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
 
     def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:
-        """Return a checkpoint from before the final learning-rate decay if a change of ``steps`` moves that decay.
+        """Return a checkpoint from before the final learning-rate decay if a new total step count moves that decay.
 
         Otherwise, or if there is no such checkpoint, return ``latest``.
         """
@@ -158,7 +158,7 @@ class RunCheckpointer:
         return latest
 
     def _rewind_ending(self, latest: Checkpoint, job: Job) -> Checkpoint | None:
-        """Return the newest checkpoint up to ``latest`` that is still valid for the job's ``steps``, or None.
+        """Return the newest checkpoint up to ``latest`` that is valid for the job's total step count, or None.
 
         A run's last step differs from the others, so changing ``steps`` can invalidate work that was already begun.
         """
@@ -244,9 +244,9 @@ class RunCheckpointer:
         record: RunRecord,
         replay: Callable[[RunHistory, MeshChange | None], None],
     ) -> None:
-        """Load ``checkpoint`` into a new engine (worker states) and run record (metrics and simulated clock).
+        """Load a checkpoint's training state into ``engine``'s workers, and its metrics and clock into ``record``.
 
-        The states are resharded if the mesh has changed. ``replay`` rebuilds the record.
+        The state is resharded if the worker mesh has changed. ``replay`` rebuilds ``record`` from logged operations.
 
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
@@ -294,5 +294,5 @@ class RunCheckpointer:
 
 
 def get_saved_parts(checkpoint: Checkpoint) -> list[SerializedBlock]:
-    """Return a checkpoint's serialized worker states in the form that ``engine.restore`` accepts."""
+    """Return a checkpoint's serialized training states, one per range of workers, for an engine to restore."""
     return [SerializedBlock(workers, data) for workers, data in checkpoint.blocks]

@@ -90,7 +90,7 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
 
 
 def _reuses_buffers(session: Session) -> bool:
-    """Return whether the allocator should keep freed memory, which avoids page faults but fragments the heap."""
+    """Return whether malloc should keep freed memory in this run, which avoids page faults but fragments the heap."""
     scenario = session.scenario
     if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
         return True
@@ -99,7 +99,7 @@ def _reuses_buffers(session: Session) -> bool:
 
 
 def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
-    """Advance until the run ends, is stopped or is interrupted, and save the checkpoints that are due."""
+    """Train until the run ends, is stopped or is interrupted, and save the checkpoints that are due."""
     session = record.session
     restored = record.step
 
@@ -130,9 +130,9 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
 
 
 def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str) -> T:
-    """Call ``attempt`` and return its result, and repeat it when workers are lost.
+    """Return ``attempt()``, calling it again when worker processes die, such as with a lost Ray node.
 
-    At most ``engine.retries`` attempts are repeated from the same checkpoint, so a run that makes progress can finish.
+    The setting ``engine.retries`` limits the retries per checkpoint, so a run that makes progress can finish.
 
     Args:
         attempt: function that trains from the last checkpoint, or from step 1 if there is none. The result is bitwise

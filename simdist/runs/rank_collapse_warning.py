@@ -14,7 +14,7 @@ PATIENCE = 5
 class RankMonitor:
     """A monitor that warns once if a matrix's low-rank updates keep having far less than the configured rank.
 
-    It consumes the reports of :func:`simdist.program.rank_collapse.report_rank_loss`.
+    Optimizers report each such update among their diagnostics, with ``report_rank_loss``.
 
     Args:
         warn: callback that logs a message.
@@ -27,7 +27,7 @@ class RankMonitor:
         self._streaks: dict[str, tuple[int, int]] = {}
 
     def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Check a step's diagnostics rows that report rank collapse of an update, and return all other rows."""
+        """Return a step's diagnostics without the reports of updates that lost rank, and warn if such loss persists."""
         for row in rows:
             if RANK_LOSS in row and not self._warned:
                 self._extend_streak(row["matrix"], row["update"], row["kept"], row["rank"])

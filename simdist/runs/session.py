@@ -37,7 +37,7 @@ PublishFn = Callable[[Path], None]
 
 
 class Session:
-    """A run in progress, which collects step rows, logs messages and writes the summary.
+    """A training run in progress, which collects each step's metrics, logs messages and writes the results.
 
     Attributes:
         step_simulator: the step-time model, which also selects the algorithm for each collective.
@@ -49,7 +49,7 @@ class Session:
         resume_command: returns the command that resumes the run, given a function that names its folder.
         is_saved_only_at_url: returns whether the local folder lacks parts of the last checkpoint.
         hooks: the user's callbacks.
-        tracker_logger: forwards the rows and the summary to experiment trackers.
+        tracker_logger: forwards the step metrics and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
     """
 
@@ -93,7 +93,7 @@ class Session:
 
     @contextmanager
     def rebuild_history(self) -> Iterator[None]:
-        """Clear the recorded history, to start from step 1 or a checkpoint. Restore it if the body raises."""
+        """Clear the run's metrics, transfer log and trace for the body to refill; restore them if it raises."""
         rows = self.recorder.steps, self.recorder.diagnostic_rows
         ledger = self.ledger
         trace = self.trace
@@ -116,7 +116,7 @@ class Session:
             self.progress.show(steps[-1])
 
     def count_sent_bytes(self, step_bytes: int) -> dict[str, float]:
-        """Add the bytes that all workers sent in one step to the total, and return the step's byte columns."""
+        """Add the bytes sent by all workers in a step to the total; return that and the step's mean per worker."""
         self._sent += step_bytes
         return {"sent_bytes_total": self._sent, "sent_bytes_per_worker": step_bytes / self.scenario.workers}
 
@@ -126,14 +126,14 @@ class Session:
         return time.monotonic() - self._start_time
 
     def log(self, news: str) -> None:
-        """Log a message to the progress observer (stderr by default)."""
+        """Show a message to the user through the run's progress display (stderr by default)."""
         self.progress.log(news)
 
     def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
         """Record the machines that run the steps after ``after_step``, and warn if they round floats differently.
 
         Raises:
-            InputError: instead of the warning, if ``engine.other_arithmetic`` is ``refuse``.
+            InputError: instead of the warning, if the setting ``engine.other_arithmetic`` is ``refuse``.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()
@@ -162,7 +162,7 @@ class Session:
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
-        """Record one row of ``steps.parquet``, invoke the callbacks and check the loss.
+        """Record one step's metrics and bytes sent, call the user's callbacks and check that the loss is finite.
 
         Raises:
             Diverged: if the loss is not finite, unless a callback stops the run at this step.

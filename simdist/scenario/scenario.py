@@ -173,12 +173,12 @@ class Scenario(Settings):
 
     @property
     def lockstep(self) -> bool:
-        """Whether all workers advance together, which requires that they issue the same operations."""
+        """Whether the simulator advances all workers together, which requires that they issue the same operations."""
         return self.lockstep_by_default if self.engine.lockstep is None else self.engine.lockstep
 
     @property
     def lockstep_by_default(self) -> bool:
-        """Whether the schedule, the optimizer and the codecs make all workers issue the same operations."""
+        """Whether the settings make all workers issue the same operations, so that they can be advanced together."""
         # In paced mode an actor delays its transfers in real time, but knows only its own workers' payload sizes.
         if self.network.mode == "paced" and has_unequal_payloads(self):
             return False
@@ -204,7 +204,10 @@ class Scenario(Settings):
 
     @property
     def effective_accumulate_sync(self) -> str:
-        """The ``accumulate_sync`` that takes effect on this mesh."""
+        """When accumulated gradients are reduced: after ``every`` micro-batch, or only after the ``last``.
+
+        ``shards`` reduce-scatters after each micro-batch, as ZeRO-2 requires, and averages over replicas once.
+        """
         if self.accumulate_sync == "every":
             return "every"
         shards_gradients = self.accumulate_sync == "shards" or self.mesh.sharding == "gradients"
@@ -233,17 +236,17 @@ class Scenario(Settings):
         return torch_dtype(self.dtype)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the resolved scenario as plain data that round-trips through :meth:`from_dict`."""
+        """Return all settings of the run, defaults included, as dicts and lists that :meth:`from_dict` accepts."""
         data: dict[str, Any] = to_plain_data(self, KINDS)
         return data
 
     def to_yaml(self) -> str:
-        """Return the contents of ``scenario.yaml``."""
+        """Return all settings of the run as YAML text, as stored in its ``scenario.yaml``."""
         return dump_yaml(self.to_dict())
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Scenario:
-        """Build a scenario from plain data.
+        """Validate a run's settings, given as nested dicts and lists, and return them as a scenario.
 
         Raises:
             InputError: if the data is invalid. The message lists each bad key, its value and the expected value.
@@ -252,7 +255,7 @@ class Scenario(Settings):
 
 
 class Sweep(Settings):
-    """A grid of overrides applied to a base scenario.
+    """A grid of training runs, each a base configuration with some settings overridden.
 
     Attributes:
         base: the scenario to which the overrides are applied.
@@ -289,7 +292,7 @@ class Sweep(Settings):
         return self
 
     def to_yaml(self) -> str:
-        """Return the contents of ``sweep.yaml``, which ``simdist sweep`` reads."""
+        """Return the base configuration and the grid of overrides as YAML text, which ``simdist sweep`` reads."""
         return dump_yaml(to_plain_data(self, KINDS))
 
 
@@ -310,7 +313,7 @@ def check_machine(scenario: Scenario) -> None:
 
 
 def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool = False) -> None:
-    """Check that the network and compute settings fit the worker count and model, and the optimizer the parameters.
+    """Check that the network and device settings suit the workers and model, and that the optimizer can update it.
 
     Args:
         scenario: the scenario to validate.

@@ -116,7 +116,7 @@ class MeshSettings(Settings):
 
     @property
     def exchange_options(self) -> ExchangeOptions:
-        """The settings that change which collectives carry the messages between replicas."""
+        """Whether two replicas average by swapping whole tensors, and whether all-zero padding matrices are sent."""
         sends_padding = self.matrix_batches == "owners" if self.send_padding is None else self.send_padding
         return ExchangeOptions(self.one_hop, sends_padding)
 
@@ -147,7 +147,7 @@ OverlapSetting: TypeAlias = Annotated[Coerced[SerializeAsAny[Overlap]], BeforeVa
 
 
 class HasTimingConfig(Protocol):
-    """An object with mesh, network, compute and overlap settings: a :class:`Conditions` or a full scenario."""
+    """Any object with the settings that determine simulated time: mesh, network, compute and overlap."""
 
     @property
     def mesh(self) -> MeshSettings: ...
@@ -187,13 +187,16 @@ class Conditions(Settings):
         return self.mesh.shape.workers
 
     def to_dict(self) -> Mapping[str, Any]:
-        """Return the settings as plain data."""
+        """Return the mesh, network, compute and overlap settings as nested dicts and lists."""
         data: Mapping[str, Any] = to_plain_data(self, self.kinds)
         return data
 
 
 def check_overlap_source(overlap: Overlap, launched: bool) -> None:
-    """Raise InputError if the overlap policy does not support the run: a script if ``launched``, else a scenario."""
+    """Raise InputError if the compute/communication overlap policy does not suit the kind of run.
+
+    ``launched`` is true for a user's own ``torch.distributed`` script, and false for simdist's training loop.
+    """
     if launched and not overlap.suits_scripts:
         raise InputError(
             f"overlap.policy: got {overlap.policy!r} for a launched script, whose own streams decide what overlaps; "

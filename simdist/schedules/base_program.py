@@ -1,4 +1,4 @@
-"""Base class for programs that train a :class:`Replica`: weight averages, evaluation and the final model."""
+"""Base class for the loop that each worker runs to train a replica: weight averages, evaluation and final model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simdist.program.program import Donation, Program, Report
 
 
 class ReplicaProgram(Program):
-    """A program whose step is :meth:`train`, :meth:`synchronize` and :meth:`finish_step`.
+    """Base class for a worker's training loop: each step trains its replica, synchronizes, and validates if due.
 
     The state is a :class:`WorkerState`, or a named tuple that has one in the field ``trained``.
 
@@ -38,16 +38,16 @@ class ReplicaProgram(Program):
         self.replica = Replica(replica_job or job)
 
     def get_trained(self, state: Any) -> WorkerState:
-        """Return the :class:`WorkerState` within the program's ``state``."""
+        """Return the part of the loop's ``state`` that holds parameter shards, optimizer states and buffers."""
         trained: WorkerState = state if isinstance(state, WorkerState) else state.trained
         return trained
 
     def list_model_replicas(self, step: int) -> Sequence[int] | None:
-        """Return the replicas that form the model after ``step``, or None if all do."""
+        """Return the replicas whose parameters are validated and saved as the model after ``step``, or None for all."""
         return None
 
     def ends_with_update(self, step: int) -> bool:
-        """Return whether the optimizer update ends ``step`` and may overwrite the state, which nothing else holds."""
+        """Return whether the optimizer may update in place in ``step``, because nothing needs the old state later."""
         return False
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:
@@ -67,7 +67,7 @@ class ReplicaProgram(Program):
         return _replace_trained(state, trained), report
 
     async def synchronize(self, worker: Worker, state: Any, step: int) -> Any:
-        """Return a new state if the method changes the parameters after the optimizer step, or else ``state``."""
+        """Synchronize replicas after the optimizer step; return ``state`` itself if the parameters are unchanged."""
         return state
 
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
@@ -78,7 +78,7 @@ class ReplicaProgram(Program):
     async def finish_step(
         self, worker: Worker, state: Any, step: int, report: Report, before: Any = None
     ) -> tuple[Any, Report]:
-        """Return the step's final state and report, with the validation losses if they are due.
+        """End a training step: return its state and its metrics ``report``, with validation results if they are due.
 
         Args:
             before: The state before the step, if the parameters changed after the optimizer step. The weight average is
@@ -95,13 +95,13 @@ class ReplicaProgram(Program):
         return state, report
 
     async def evaluate(self, worker: Worker, state: Any) -> Report:
-        """Return the validation losses that ``evaluation.of`` selects. ``worker`` spans the model's replicas."""
+        """Return the validation metrics; if replicas differ, those of their mean, of each, or both, as configured."""
         if self.differs:
             return await self.replica.losses(worker, await self.gather_model(worker, state), self.get_trained(state))
         return await self.replica.score_state(worker, self.get_trained(state))
 
     async def gather_model(self, worker: Worker, state: Any) -> Values:
-        """Return the full parameters and buffers, at no simulated cost. ``worker`` spans the model's replicas."""
+        """Return the full parameters and buffers, averaged over replicas if they differ, at no simulated cost."""
         trained = self.get_trained(state)
         if self.differs:
             return await self._average_replicas(worker, trained)

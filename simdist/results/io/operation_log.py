@@ -54,10 +54,13 @@ _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, Pa
 
 
 class ProgramFile:
-    """The operations of each step of a run whose workers all issue the same ones; identical steps are stored once.
+    """The log of each step's collectives and computations, for runs in which all workers issue the same ones.
+
+    Identical steps are stored once.
 
     Attributes:
-        mesh_changes: the resumes on another mesh, in order. Steps after the last one ran on the scenario's mesh.
+        mesh_changes: each time that the run resumed on another worker mesh. Steps after the last one ran on the
+            scenario's mesh.
     """
 
     def __init__(self) -> None:
@@ -67,7 +70,7 @@ class ProgramFile:
         self.mesh_changes: list[MeshChange] = []
 
     def add(self, ops: StepOps) -> StepOps:
-        """Append a step, and return an equal step that reuses the preceding step's objects for unchanged waves."""
+        """Log one step's operations, and return an equal value that shares unchanged parts with the previous step."""
         # Hashing a step is expensive, and consecutive steps are usually equal.
         if self._latest is None or (self._latest[0] is not ops and self._latest[0] != ops):
             if self._latest is not None and len(before := self._latest[0]) == len(ops):
@@ -77,18 +80,18 @@ class ProgramFile:
         return self._latest[0]
 
     def ops(self) -> list[StepOps]:
-        """Return the operations of every step, in order."""
+        """Return the logged collectives and computations of every training step, in order."""
         structures = list(self._indices)
         return [structures[number] for number in self.steps]
 
     def split_by_mesh(self) -> list[list[StepOps]]:
-        """Return the operations of every step, in one list per mesh that the run used."""
+        """Return every step's logged operations, in a new list each time the run resumed on another worker mesh."""
         ops = self.ops()
         ends = [change.after_step for change in self.mesh_changes]
         return [ops[first:end] for first, end in pairwise([0, *ends, len(ops)])]
 
     def to_plain(self) -> dict[str, Any]:
-        """Return the recording as plain data."""
+        """Return the operation log as JSON-compatible data: the distinct steps, and each step's index into them."""
         structures = [
             [None if before[place : place + 1] == (wave,) else serialize_wave(wave) for place, wave in enumerate(ops)]
             for before, ops in pairwise([(), *self._indices])
@@ -99,7 +102,7 @@ class ProgramFile:
 
     @classmethod
     def from_plain(cls, data: Any) -> ProgramFile:
-        """Rebuild a recording from :meth:`to_plain` data; raise ValueError, KeyError or TypeError if it is invalid."""
+        """Rebuild the operation log from its JSON data; raise ValueError, KeyError or TypeError if that is invalid."""
         structures: list[StepOps] = []
         for waves in data["structures"]:
             before = structures[-1] if structures else ()
@@ -125,7 +128,10 @@ Recording: TypeAlias = "ProgramFile | EventLog"
 
 
 def write_program(path: Path, recording: Recording, by_step: bool = False) -> None:
-    """Write ``program.json``. With ``by_step``, the steps of an asynchronous run are stored once if they repeat."""
+    """Write a run's log of collectives, messages and computations to ``path`` as JSON.
+
+    With ``by_step``, a log that is kept per worker stores repeated steps only once.
+    """
     data = recording.to_plain() if isinstance(recording, ProgramFile) else serialize_event_log(recording)
     if by_step and isinstance(recording, EventLog):
         steps: dict[tuple[int, ...], int] = {}
@@ -137,7 +143,7 @@ def write_program(path: Path, recording: Recording, by_step: bool = False) -> No
 
 
 def read_program(path: Path) -> Recording:
-    """Read the recorded operations from ``program.json``.
+    """Read a run's log of collectives, messages and computations from its ``program.json``.
 
     Raises:
         InputError: if the file is missing or damaged.
@@ -157,7 +163,7 @@ def read_program(path: Path) -> Recording:
 
 
 def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
-    """Return an asynchronous recording as plain data."""
+    """Return the per-worker operation log of an asynchronous run as JSON-compatible data."""
     workers = [
         {"asked": asked.tolist(), "reports": list(reports.items()), "ended": worker in transcript.ended}
         for worker, (asked, reports) in enumerate(zip(transcript.wave_indices, transcript.reports, strict=True))
@@ -166,7 +172,7 @@ def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
 
 
 def parse_event_log(data: Any) -> EventLog:
-    """Rebuild an asynchronous recording; raise ValueError, KeyError or TypeError if its data is invalid."""
+    """Rebuild a per-worker operation log from JSON data; raise ValueError, KeyError or TypeError if it is invalid."""
     waves = list(map(parse_wave, data["waves"]))
     workers = data["workers"]
     for op in (op for wave in waves for op in wave):
@@ -200,7 +206,10 @@ def parse_event_log(data: Any) -> EventLog:
 
 
 def _check_streams(step: list[WaveOps]) -> None:
-    """Raise ValueError unless each wave ends in one valid StreamOp that depends only on earlier waves of the step."""
+    """Raise ValueError unless each group of operations in ``step`` ends in one valid marker of its device stream.
+
+    A marker may depend only on earlier groups of the step.
+    """
     for number, (*ops, place) in enumerate(step):
         if not isinstance(place, StreamOp) or any(isinstance(op, StreamOp) for op in ops):
             raise ValueError("waves: got a misplaced stream entry; expected exactly one, at the end of each wave")
@@ -218,12 +227,12 @@ def _check_index(value: Any, count: int, where: str) -> int:
 
 
 def serialize_wave(wave: WaveOps) -> list[dict[str, Any]]:
-    """Return a wave's operations as plain data."""
+    """Return a group of logged operations that a worker issued together as JSON-compatible dicts."""
     return [{"kind": _NAMES[type(op)], **_serialize_fields(op)} for op in wave]
 
 
 def parse_wave(plain: Any) -> WaveOps:
-    """Rebuild a wave; raise ValueError, KeyError or TypeError if its data is invalid."""
+    """Rebuild a group of concurrent operations from JSON data; raise ValueError, KeyError or TypeError if invalid."""
     return tuple(map(_parse_op, plain))
 
 

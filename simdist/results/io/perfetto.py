@@ -55,7 +55,7 @@ class _Span(NamedTuple):
 
 
 class PerfettoTrace:
-    """Collects the timeline and link utilization of a run's first steps, in simulated seconds.
+    """Collects the simulated timeline and network link utilization of a run's first steps, for the Perfetto viewer.
 
     Args:
         by_step: whether to tag the events of asynchronous workers with their step. Pipeline events are always tagged.
@@ -106,7 +106,7 @@ class PerfettoTrace:
                     self._spans.append(_Span(worker, task.row, title, begin[worker], end[worker], args))
 
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
-        """Add the events of asynchronous workers, which cover the first ``steps`` steps in full.
+        """Add the timed operations of asynchronous workers to the trace; they cover the first ``steps`` steps fully.
 
         In a pipeline, each event is tagged with its step, each pass with its micro-batch and each message with its
         receiver.
@@ -128,7 +128,7 @@ class PerfettoTrace:
             self.add_event(event.op, event.members, start, event.end, **args)
 
     def _select_stages(self, mesh: MeshShape, steps: int) -> None:
-        """Trace whole pipelines, at least that of replica 0 and shard 0, and name the workers by their position."""
+        """Choose the workers to trace so that they form whole pipelines, and name each by its position in the mesh."""
         pipelines = mesh.list_groups("stages")[: max(1, MAX_TRACE_WORKERS // mesh.stages)]
         axes = [axis for axis in ("replicas", "stages", "shards", "tensor") if mesh.size(axis) > 1]
         self._pipeline = {"workers": pipelines[0], "steps": steps}
@@ -139,7 +139,7 @@ class PerfettoTrace:
         }
 
     def add_event(self, op: Op, workers: Iterable[int], start: float, end: float, **more: Any) -> None:
-        """Add an operation of asynchronous workers; calls must be ordered by start time.
+        """Draw one operation on the timelines of ``workers``; calls must be ordered by start time.
 
         Operations that overlap on the same stream of a worker, such as concurrent messages, get separate rows.
         ``more`` is added to the event's arguments.
@@ -157,16 +157,16 @@ class PerfettoTrace:
             self._spans.append(_Span(worker, row, title, start, end, args))
 
     def add_link_use(self, links: Sequence[str], use: LinkUtilization) -> None:
-        """Add the link utilization of one step; consecutive steps may overlap if workers differ in speed."""
+        """Add the network links' utilization during one step; steps may overlap in time if workers differ in speed."""
         self._links = links
         self._uses.append(use)
 
     def omit_links(self, reason: str) -> None:
-        """Record why the trace has no link counters."""
+        """Record why the trace does not show the utilization of network links."""
         self._no_links = reason
 
     def write(self, path: Path) -> None:
-        """Write ``trace.json``."""
+        """Write the collected timeline to ``path`` as JSON in Chrome's Trace Event Format."""
         counters, links, load = self._counter_events()
         later = f", and up to {MAX_TRACE_STEPS} with non-blocking collectives" if self._steps > MAX_TRACE_STEPS else ""
         trace = {
@@ -186,7 +186,7 @@ class PerfettoTrace:
     # -- events ------------------------------------------------------------------------------------------------------
 
     def _rows(self) -> dict[str, int]:
-        """Number the trace's rows, compute first and then by name, so that similar runs get the same layout."""
+        """Number the timeline's tracks, compute first and then by name, so that similar runs get the same layout."""
         names = sorted({span.row for span in self._spans}, key=lambda row: (row != COMPUTE, row))
         return {name: number for number, name in enumerate(names)}
 

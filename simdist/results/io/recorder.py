@@ -70,7 +70,7 @@ class Recorder:
         self._next_progress_at = live_status.UPDATE_INTERVAL
 
     def begin(self, scenario_yaml: str, environment: Mapping[str, Any]) -> None:
-        """Write ``scenario.yaml`` and ``environment.json`` for a new run.
+        """Write a new run's settings to ``scenario.yaml``, and its machine and versions to ``environment.json``.
 
         Args:
             scenario_yaml: the resolved scenario.
@@ -105,7 +105,7 @@ class Recorder:
         further: bool = False,
         changed_code: Sequence[str] = (),
     ) -> None:
-        """Prepare to resume a run by adding a ``resumed`` entry; :meth:`record_nodes` writes it to disk.
+        """Note in memory that the run resumes on this machine; :meth:`record_nodes` then updates its metadata files.
 
         Args:
             scenario_yaml: the resolved scenario for the remaining steps.
@@ -123,7 +123,7 @@ class Recorder:
         """Record in ``environment.json`` which machines run the steps after ``after_step``; return any warnings.
 
         Args:
-            nodes, after_step: see :func:`simdist.results.io.environment.record_nodes`.
+            nodes: a description of the machine of each process that runs workers.
             refuse: treat machines that round floats differently as an error instead of a warning.
 
         Raises:
@@ -143,7 +143,7 @@ class Recorder:
         return revised + warnings
 
     def record_code_changes(self, after_step: int, files: Sequence[str]) -> None:
-        """Record the user files that changed after ``after_step``; :meth:`record_nodes` writes them to disk."""
+        """Note the user's source files that changed before resuming after ``after_step``, for ``environment.json``."""
         files = [*files, *self._changed_code] if after_step else []
         changes = [change for change in self._environment.get("code_changes", []) if change["after_step"] < after_step]
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
@@ -151,7 +151,7 @@ class Recorder:
         self._environment |= {"code_changes": changes} if changes else {}
 
     def record_modified(self, names: Sequence[str]) -> None:
-        """Add dependencies of the user's code that the run has modified to ``environment.json``."""
+        """List in ``environment.json`` the objects that the user's code depends on and that the run has modified."""
         known = self._environment.get("modified_by_run", [])
         if added := [name for name in names if name not in known]:
             self.check_not_moved()
@@ -159,7 +159,7 @@ class Recorder:
             write_json(self.folder / "environment.json", self._environment)
 
     def record_mesh_changes(self, changes: Sequence[MeshChange]) -> None:
-        """Record the run's resumes on another mesh; :meth:`record_nodes` writes them to disk."""
+        """Note each time that the run resumed on another worker mesh, for the next write of ``environment.json``."""
         self._environment.pop("mesh_changes", None)
         self._environment |= {"mesh_changes": [change.model_dump() for change in changes]} if changes else {}
 
@@ -197,12 +197,12 @@ class Recorder:
         write_json(self.folder / "environment.json", self._environment)
 
     def replace_rows(self, steps: Iterable[Mapping[str, Any]], diagnostics: Iterable[Mapping[str, Any]]) -> None:
-        """Replace all recorded step and diagnostic rows."""
+        """Replace the per-step metrics and the optimizer diagnostics that have been collected in memory."""
         self.steps = [dict(row) for row in steps]
         self.diagnostic_rows = [dict(row) for row in diagnostics]
 
     def step(self, row: Mapping[str, Any]) -> None:
-        """Append a ``steps.parquet`` row; missing columns are null, and extra numeric values become new columns."""
+        """Add a step's metrics as a ``steps.parquet`` row; missing columns are null, and extra numbers add columns."""
         extra = {
             name: float(x) for name, x in row.items() if name not in _BUILTIN_COLUMNS and isinstance(x, int | float)
         }
@@ -215,18 +215,18 @@ class Recorder:
                 live_status.write_progress(self.folder, self.steps)
 
     def add_columns(self, numbers: Mapping[str, float]) -> None:
-        """Add extra columns to the latest ``steps.parquet`` row."""
+        """Add extra named metrics to those of the latest step, as further columns of ``steps.parquet``."""
         if numbers:
             self.steps[-1] |= numbers
 
     def diagnostics(self, step: int, rows: list[dict[str, Any]]) -> None:
-        """Append ``diagnostics.parquet`` rows, whose columns are defined by the optimizers."""
+        """Add the statistics that optimizers logged in ``step``, as rows of ``diagnostics.parquet``."""
         self.diagnostic_rows.extend({"step": step, **row} for row in rows)
 
     def write(
         self, ledger: Ledger, summary: Mapping[str, Any], trace: PerfettoTrace | None = None, *, running: bool = False
     ) -> None:
-        """Write the tables, the optional trace and the summary; if writing any of them fails, none is replaced.
+        """Write step metrics, transfer log, diagnostics, trace and summary to the run folder: all of them or none.
 
         Args:
             running: whether the run is still in progress. If so, the progress file is updated instead of deleted.
@@ -249,7 +249,7 @@ class Recorder:
 
 
 def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Write ``steps.parquet``, with user-added columns last."""
+    """Write per-step metrics to a Parquet file, one row per step, with user-added columns last."""
     added = dict.fromkeys(name for row in rows for name in row if name not in _BUILTIN_COLUMNS)
     schema = pa.schema([*STEPS_SCHEMA, *((name, pa.float64()) for name in added)])
     columns = {name: [row.get(name) for row in rows] for name in schema.names}
@@ -257,7 +257,7 @@ def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
 
 
 def write_diagnostics(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Write ``diagnostics.parquet`` with the union of all rows' columns."""
+    """Write the statistics that optimizers logged to a Parquet file, with the union of all rows' columns."""
     columns = dict.fromkeys(name for row in rows for name in row)
     table = {name: [row.get(name) for row in rows] for name in columns}
     pq.write_table(pa.table(table) if table else pa.Table.from_arrays([pa.nulls(0)], names=["step"]), path)
@@ -282,7 +282,7 @@ def write_ledger(path: Path, ledger: Ledger) -> None:
 
 
 def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float | None]:
-    """Return the mean compute, exposed and hidden communication seconds per step, for ``summary.json``.
+    """Return the mean seconds per step of compute, exposed communication, and communication hidden by compute.
 
     A mean is None unless its ``steps.parquet`` column was measured in every step.
     """

@@ -44,13 +44,13 @@ class FileSchema(Settings):
 
 
 class MeshChange(FileSchema):
-    """A resume on another mesh; an item of ``mesh_changes`` in the environment, the summary and ``program.json``.
+    """The stored record that a run was resumed from a checkpoint on a different mesh of workers.
 
     Attributes:
         after_step: the last step on the former mesh.
         settings: the former and the new value of each changed setting, by dotted key.
         sections: the former ``mesh`` section, and the former values of changed network, compute and overlap settings.
-        notes: descriptions of the state that was not carried over unchanged.
+        notes: descriptions of the training state that was not carried over unchanged.
     """
 
     after_step: Count
@@ -60,7 +60,7 @@ class MeshChange(FileSchema):
 
 
 class ImportedLosses(FileSchema):
-    """Schema of ``imported_losses`` in ``summary.json``: the file's name and hash, and the run chosen from it."""
+    """The source of a loss curve that was imported instead of trained: file name, hash, and the run chosen from it."""
 
     file: str
     sha256: str
@@ -68,7 +68,7 @@ class ImportedLosses(FileSchema):
 
 
 class StoredRepetition(FileSchema):
-    """Schema of ``repetition`` in ``summary.json``; see :class:`simdist.results.io.repetition.Repetition`."""
+    """The ``summary.json`` entry for a cycle of ``period`` steps that is stored once but occurs ``repeats`` times."""
 
     after: Count
     period: Annotated[Count, Field(ge=1)]
@@ -77,7 +77,7 @@ class StoredRepetition(FileSchema):
 
 
 class StoredSteadySteps(FileSchema):
-    """Schema of ``steady_steps`` in the ``summary.json`` of a launch."""
+    """The ``summary.json`` entry for the steps after warm-up over which a user script's step time is averaged."""
 
     first: Annotated[int, Field(ge=1)]
     last: Count
@@ -86,7 +86,7 @@ class StoredSteadySteps(FileSchema):
 
 
 class StoredMemory(FileSchema):
-    """Schema of ``peak_memory`` in the ``summary.json`` of a launch with ``--shapes-only``."""
+    """The ``summary.json`` entry for the peak device memory of a user's script that ran with tensor shapes only."""
 
     in_use_bytes: Count
     reserved_bytes: Count
@@ -94,7 +94,7 @@ class StoredMemory(FileSchema):
 
 
 class StoredPrivacy(FileSchema):
-    """Schema of ``privacy`` in ``summary.json``: the run's guarantee, or the reason why it has none."""
+    """The ``summary.json`` entry for a run's differential privacy guarantee, or the reason why it has none."""
 
     epsilon: Amount | None = None
     delta: Amount = 0.0
@@ -102,7 +102,7 @@ class StoredPrivacy(FileSchema):
 
 
 class Summary(FileSchema):
-    """Schema of ``summary.json``."""
+    """Schema of a run's ``summary.json``: its status, final losses, simulated time and bytes sent."""
 
     status: str = ""
     engine: str = ""
@@ -139,21 +139,21 @@ class ArithmeticChange(FileSchema):
 
 
 class CodeChange(FileSchema):
-    """A change of user code on resume; an item of ``code_changes`` in ``environment.json``."""
+    """The ``environment.json`` record of the user's source files that had changed when a run was resumed."""
 
     after_step: Count
     files: list[str]
 
 
 class NumericsChange(FileSchema):
-    """An item of ``numerics_changes`` in ``environment.json``: a resume under a version with different numerics."""
+    """The ``environment.json`` record that a run was resumed with a simdist version that computes different values."""
 
     after_step: Count
     revision: Count
 
 
 class DataShard(FileSchema):
-    """One shard of a :class:`DataPartition`: its workers, its size, and the fraction of it from each group."""
+    """One part of the training data: the workers that read it, its size, and its fraction from each label or source."""
 
     first_worker: Count
     last_worker: Count
@@ -162,7 +162,7 @@ class DataShard(FileSchema):
 
 
 class DataPartition(FileSchema):
-    """Schema of ``data_partition`` in ``environment.json``: the data shards, and the labels or sources (``groups``)."""
+    """The ``environment.json`` record of how training data is split among workers by label or source (``groups``)."""
 
     name: str
     seed: int
@@ -174,7 +174,7 @@ class DataPartition(FileSchema):
 
 
 class Dependencies(FileSchema):
-    """Schema of ``dependencies`` in ``environment.json``: hashes of what each of the user's definitions depends on.
+    """Hashes of what each user-defined function or class depends on, stored to detect changes when a run resumes.
 
     ``versions`` names the Python, torch and simdist versions with which the hashes were computed.
     """
@@ -184,7 +184,7 @@ class Dependencies(FileSchema):
 
 
 class Environment(FileSchema):
-    """Schema of ``environment.json``."""
+    """Schema of a run's ``environment.json``: versions, hashes of its data and code, and changes made on resuming."""
 
     format_version: Count = 0
     numerics_revision: Count = 0
@@ -208,7 +208,7 @@ class SavedSection(FileSchema):
 
 
 class SavedLaunch(FileSchema):
-    """Schema of the ``launch`` section in the ``scenario.yaml`` of a launched script."""
+    """The stored settings of a user's script run by ``simdist launch``: its path, arguments and tensor encodings."""
 
     script: str
     args: list[str] = Field(default_factory=list)
@@ -225,7 +225,7 @@ class SavedLearningRate(FileSchema):
 
 
 class SavedScenario(FileSchema):
-    """Schema of ``scenario.yaml`` and ``network.yaml`` that loads none of the code or files they refer to."""
+    """Schema of a run's stored settings (``scenario.yaml``, ``network.yaml``), which loads no code that they name."""
 
     seed: Count = 0
     label: str | None = None
@@ -241,7 +241,7 @@ class SavedScenario(FileSchema):
 
 
 class SavedSweep(FileSchema):
-    """Schema of ``sweep.yaml``: the methods and the values that are swept."""
+    """Schema of ``sweep.yaml``: the named variants to compare (``methods``) and the values swept per setting."""
 
     methods: dict[str, Any] = Field(default_factory=dict)
     over: dict[str, list[Any]] = Field(default_factory=dict)
@@ -323,7 +323,7 @@ def _validate(path: Path, found: Any, model: type[FileSchema]) -> dict[str, Any]
 
 
 def hash_scenario(data: Any) -> str:
-    """Hash a scenario given as plain data, independently of key order and YAML formatting.
+    """Hash a run's settings, given as nested dicts and lists, independently of key order and YAML formatting.
 
     ``label`` is excluded, so that a method can be renamed after its runs are done.
     """
@@ -385,11 +385,11 @@ def is_numeric_type(kind: Any) -> bool:
 
 
 def read_steps(path: Path, like: Mapping[str, Column] | None = None) -> dict[str, Column]:
-    """Return the columns of ``steps.parquet``, each of shape [recorded steps], with NaN for unmeasured values.
+    """Read a run's per-step metrics from Parquet as one array per column, with NaN for unmeasured values.
 
     Args:
-        like: columns already in memory. One replaces a column of the file that is equal or absent, so that a run and
-            its retimings share memory.
+        like: columns already in memory. One replaces a column of the file that is equal or absent, so that a run shares
+            memory with its re-simulations on other networks.
 
     Raises:
         InputError: if the table is empty, lacks required columns or has invalid values.

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 
 class StepColumn(NamedTuple):
-    """The definition of one ``steps.parquet`` column.
+    """The definition of one column of ``steps.parquet``, a run's table of per-step metrics.
 
     Attributes:
         chart: the metric name used by experiment trackers.
@@ -62,7 +62,7 @@ DETECTION_COLUMNS = ("detection_precision", "detection_recall", "detection_f1")
 
 
 def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Return the columns that are computed from a step's other metrics, because they are not means over workers.
+    """Return the F1 score of attacker detection from a step's precision and recall, or nothing without a recall.
 
     >>> derive_columns({"detection_precision": 1.0, "detection_recall": 0.25}), derive_columns({})
     ({'detection_f1': 0.4}, {})

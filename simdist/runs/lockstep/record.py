@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 
 class LockstepRecord:
-    """The :class:`RunRecord` of workers that all issue the same operations. Closing ``resources`` stops the engine."""
+    """Advances a run whose workers all issue the same operations, and records each step's metrics, bytes and time.
+
+    Closing ``resources`` stops the workers.
+    """
 
     def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
         self.session = session
@@ -79,7 +82,7 @@ class LockstepRecord:
         return self.engine.parameters(), self.engine.peak_rss_bytes()
 
     def add(self, outcome: StepOutcome) -> None:
-        """Record the outcome of the next step."""
+        """Simulate the time of a step that the workers have finished, and record its metrics and bytes sent."""
         times = self._record_step(outcome.step, outcome.ops)
         self.session.recorder.diagnostics(outcome.step, self._ranks.consume_reports(outcome.observations))
         sent = self.session.ledger.step_bytes(outcome.ops)
@@ -114,7 +117,7 @@ class LockstepRecord:
         session.restore_rows(rows, recorded.diagnostics)
 
     def finish(self) -> dict[str, Any]:
-        """Return the entries of ``summary.json`` that account for changes of mesh; empty if there were none."""
+        """Return byte averages and the mesh history for ``summary.json``; empty unless the worker mesh changed."""
         rows = self.session.recorder.steps
         if not (self.program.mesh_changes and rows):
             return {}
@@ -129,7 +132,7 @@ class LockstepRecord:
         return MeshTraffic(conditions, simulator.network, self.session.ledger.count_transfers())
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
-        """Simulate a step's timing, add it to the transfer log and trace, and return its ``steps.parquet`` times."""
+        """Simulate the time of a step's operations, log and trace them, and return the step's timing metrics."""
         if self.step in self._next_meshes:
             self._traffic.append(self._count_traffic())
             self._mesh = self._next_meshes[self.step]

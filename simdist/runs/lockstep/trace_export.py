@@ -1,4 +1,4 @@
-"""Perfetto traces of worker activity and link utilization for the first steps of a lockstep run."""
+"""Perfetto traces of worker activity and link utilization, for runs whose workers all issue the same operations."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class StepTracer:
         self._last: tuple[StepTiming, LinkUtilization] | None = None
 
     def add(self, step: int, ops: StepOps, times: StepTimes) -> None:
-        """Add a step to the trace, unless the trace is full."""
+        """Add a step's timeline and network link utilization to the Perfetto trace, unless it has enough steps."""
         was_full = self._trace.full
         self._trace.add_step(step, times)
         if was_full:
