@@ -35,7 +35,7 @@ _COPIES: weakref.WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] =
 
 
 class StepSource(Protocol):
-    """The optimizer whose steps are started early."""
+    """The methods that an optimizer needs so that gradient hooks can start its step during the backward pass."""
 
     def _prepare_step(
         self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
@@ -47,7 +47,7 @@ class StepSource(Protocol):
 
 
 class _StartedBucket(NamedTuple):
-    """A bucket's running update, the parameters whose gradients it read, and the checksums of its inputs."""
+    """The running optimizer update of a bucket of parameters, with checksums to detect changes to its inputs."""
 
     program: StepProgram
     ordered: OrderedRun
@@ -56,7 +56,7 @@ class _StartedBucket(NamedTuple):
 
 
 class BackwardOverlap:
-    """The hooks with which an optimizer starts its buckets during the backward pass.
+    """Gradient hooks that start the optimizer update of each bucket of parameters during the backward pass.
 
     In each step, all ranks must call :meth:`catch_up`, :meth:`finish` and :meth:`expect`, in this order.
     """
@@ -82,10 +82,11 @@ class BackwardOverlap:
         self._device = torch.device("cpu")
 
     def expect(self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None) -> None:
-        """Prepare for a step like the one that just ended, which updated ``stacks`` with the gradients of ``used``.
+        """Set up gradient hooks to start the next optimizer step during backward, assuming it repeats the last one.
 
         Args:
-            encoding: The codecs and compressors of the next step.
+            stacks, used: The last step's stacks of same-shaped parameters, and the parameters that had a gradient.
+            encoding: The codecs and compressors for the next step's messages.
         """
         self._expected = self._arrivals
         self._arrivals = Counter()
@@ -106,21 +107,21 @@ class BackwardOverlap:
 
     @property
     def encoding(self) -> Encoding | None:
-        """The codecs and compressors of the started step."""
+        """The message codecs and gradient compressors of the optimizer step that starts during the backward pass."""
         return self._encoding
 
     def catch_up(self) -> None:
-        """Start every bucket that another rank may have started, so that all ranks issue collectives in one order."""
+        """Start updating all parameter buckets but the last, as other ranks may have, to keep collectives in order."""
         while len(self._started) < len(self._stacks) - 1:
             self._start_early()
         wait_for_issuing()
 
     def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
-        """Complete and commit the started step, or return False if the caller must compute the step itself.
+        """Complete and apply the optimizer step that began during backward; return False if it must be computed anew.
 
         Args:
-            stacks: The stacks that the step updates.
-            grads: The padded gradient shard of each parameter.
+            stacks: The stacks of same-shaped parameters that the step updates.
+            grads: This rank's gradient shard of each parameter, zero-padded to the same length on all ranks.
         """
         if not self._started:
             self._stacks = []
@@ -150,11 +151,11 @@ class BackwardOverlap:
         return is_current
 
     def _is_expected(self, grads: Mapping[Tensor, Tensor]) -> bool:
-        """Return whether the step updates the same parameters as the last one. All ranks get the same answer."""
+        """Return whether the same parameters have gradients as in the previous step. All ranks get the same answer."""
         return grads.keys() == self._bucket_of.keys()
 
     def _detect_changes(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> Tensor:
-        """Return a flag of shape ``[1]``, set if a started bucket's inputs have changed, without a device sync."""
+        """Return a ``[1]`` tensor, nonzero if an update begun during backward has stale inputs. This does not sync."""
         source = self._source()
         assert source is not None
         updates = [update for one in self._started for update in one.program.updates]
@@ -185,7 +186,10 @@ class BackwardOverlap:
 
     @torch.no_grad()
     def _start_early(self) -> None:
-        """Start the next bucket, unless the script has changed the stacks, which it must do on all ranks or none."""
+        """Start the next parameter bucket's optimizer update, unless the script has restructured ``param_groups``.
+
+        The script must make such a change on all ranks or none.
+        """
         source = self._source()
         assert source is not None
         if not (self._started or source._can_step([stack for own in self._stacks for stack in own])):
@@ -212,7 +216,7 @@ class BackwardOverlap:
 
 
 def _summarize(program: StepProgram, grads: Mapping[Tensor, Tensor], params: Iterable[Tensor]) -> Tensor:
-    """Return two checksums of each gradient and weight that a step reads early; shape ``[2 * tensors]``.
+    """Return two checksums of each gradient and weight that an update reads during backward; shape ``[2 * tensors]``.
 
     Checksums avoid keeping copies. The sum of the bits as integers detects the smallest change. The sum of the values
     detects changed signs and exponents, which can cancel out when the integer sum wraps around.
@@ -242,9 +246,9 @@ def _remove_hooks(hooks: dict[Tensor, torch.utils.hooks.RemovableHandle]) -> Non
 
 
 def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[AxisGroups]:
-    """Return ``count`` copies of each axis's group, with the same timeout. Creating missing copies is collective.
+    """Return ``count`` duplicates of each mesh axis's process group. All ranks must call it, as it may create groups.
 
-    On separate copies, the collectives of different buckets do not wait for each other.
+    On separate process groups, the collectives of different parameter buckets do not wait for each other.
     """
     missing = {group: count - len(_COPIES.setdefault(group, [])) for group in groups.values()}
     if max(missing.values()) > 0:

@@ -20,11 +20,11 @@ _LAST_ROLES = ("embedding", "head")
 
 
 def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: int) -> dict[Tensor, int]:
-    """Return each parameter's bucket, from 0 to ``count - 1``.
+    """Return each parameter's bucket, from 0 to ``count - 1`` in the order in which backward should complete them.
 
     Args:
-        groups: The group index of each parameter, in the order of the model.
-        roles: The role of each group.
+        groups: Each parameter's index in ``param_groups``, in the order of the model.
+        roles: The kind of parameter in each group. An ``embedding`` or ``head`` goes in the last bucket.
     """
     sizes = Counter(groups.values())
     later = sizes.copy()
@@ -38,7 +38,10 @@ def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: in
 def split_by_bucket(
     stack: ParamStack, parts: Sequence[dict[str, Tensor]], buckets: Mapping[Tensor, int]
 ) -> list[dict[str, Tensor]]:
-    """Split each of a stack's ``parts`` by bucket, in multiples of the smallest batch that its rule can update."""
+    """Subdivide ``parts``, subsets of a stack of same-shaped parameters, by each parameter's gradient bucket.
+
+    Parameters that the optimizer must update in one batch stay together, in the latest of their buckets.
+    """
     if len({buckets[param] for param in stack.params.values()}) == 1:
         return list(parts)
     if any(field.kind == "opaque" for field in describe_fields(stack)):  # opaque state cannot be split

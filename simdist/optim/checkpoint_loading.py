@@ -24,10 +24,10 @@ Groups = Sequence[Mapping[str, Any]]
 
 
 def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]:
-    """Return copies of the ``saved`` groups with the optimizer's parameters.
+    """Return copies of a checkpoint's ``param_groups`` that hold the live parameters of the ``current`` groups.
 
     Raises:
-        InputError: If the groups have other roles or sizes.
+        InputError: If the saved and current groups differ in size or in ``role`` (matrix, embedding, ...).
     """
     expected, got = ([(group.get("role"), len(group["params"])) for group in groups] for groups in (current, saved))
     if got != expected:
@@ -41,9 +41,9 @@ def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]
 
 
 def _regroup_stacked(current: Groups, saved: Groups) -> Groups:
-    """Regroup the parameters as in ``saved`` if it differs only by the role ``vector`` for ``stacked``; else ``[]``.
+    """Regroup the parameters as in ``saved`` if it differs only in treating expert weights as vectors; else ``[]``.
 
-    Checkpoints of releases up to 0.4.0 have the role ``vector`` for stacked expert weights.
+    Checkpoints of releases up to 0.4.0 put stacked expert weights in a group with ``role="vector"``, not ``"stacked"``.
     """
     names = [group.get("param_names", ()) for group in saved]
     old = {name: group.get("role") for group, own in zip(saved, names, strict=True) for name in own}
@@ -67,14 +67,14 @@ def select_entries(
     origin: Origin | None,
     exported: ExportedTensors | None,
 ) -> Entries:
-    """Return this rank's part of the ``saved`` entries.
+    """Return the part of a checkpoint's per-parameter optimizer state, ``saved``, that this rank should load.
 
     Args:
-        origin: The mesh and rank that saved the entries, if the checkpoint records them.
+        origin: The mesh and rank that wrote ``saved``, if the checkpoint records them.
         exported: The tensors of the optimizer's last state dict, if any.
 
     Raises:
-        InputError: If the entries lack state that this rank needs.
+        InputError: If the checkpoint lacks state that this rank needs.
     """
     own = Origin.from_stacks([target.stack for target in targets])
     selected = {param: strip_encoding_state(entry) for param, entry in saved.items()}
@@ -129,7 +129,10 @@ def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> Non
 def _select_rule_state(
     stack: ParamStack, name: str, entry: Mapping[str, Any], origin: Origin, own: Origin
 ) -> dict[str, Any]:
-    """Return this rank's keys of a parameter's entry, averaging the replicas' residuals if they cannot be kept."""
+    """Return this rank's part of one parameter's saved optimizer state.
+
+    Per-replica buffers, as for error feedback, are averaged if the number of replicas changed or they now share one.
+    """
     fields = describe_fields(stack)
     foreign = select_rank_keys(entry).keys() - {field.key for field in fields}
     selected = {key: x for key, x in entry.items() if key not in foreign}

@@ -1,4 +1,4 @@
-"""Execution of a worker program's requests with ``torch.distributed``."""
+"""Execution, with ``torch.distributed``, of the collectives that an optimizer's coroutine awaits."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
 
 
 class ProgramRun(Generic[T]):
-    """A running program that can pause while collectives are in flight. A wave's collectives run concurrently.
+    """Driver of a coroutine that awaits collectives. It issues them asynchronously, and can pause while they run.
 
     Args:
         factor_dtype: The dtype in which low-rank factors are sent and summed, or None for their own dtype.
-        fuses: Whether to fuse a wave's all-gathers on each axis, and its all-reduces of each axis and dtype. A process
-            group runs its collectives in turn, so each would otherwise pay the link's latency.
+        fuses: Whether to fuse the all-gathers that are awaited together on a mesh axis, and such all-reduces by dtype.
+            A process group runs its collectives in turn, so each would otherwise pay the link's latency.
 
     Attributes:
-        exchanges: The number of waves so far that have crossed between replicas.
+        exchanges: The number of rounds of collectives issued so far between data-parallel replicas.
     """
 
     def __init__(
@@ -66,10 +66,12 @@ class ProgramRun(Generic[T]):
         self._result: T | None = None
 
     def advance(self, exchanges: int | None) -> None:
-        """Run until ``exchanges`` exchanges are issued in total, without waiting for the last; if None, to the end.
+        """Run the coroutine until it has issued ``exchanges`` rounds of collectives between replicas in total.
+
+        The last round is left in flight. With None, the coroutine runs to its end.
 
         Raises:
-            ProgramError: If the program requests anything but compute and collectives on these axes.
+            ProgramError: If it awaits anything but computation, or collectives on axes that have a process group.
         """
         try:
             while self._wait is not None and self.exchanges != exchanges:
@@ -79,7 +81,7 @@ class ProgramRun(Generic[T]):
             raise
 
     def finish(self) -> T:
-        """Run the program to its end, and return its result."""
+        """Run the coroutine to its end, waiting for all of its collectives, and return its result."""
         self.advance(None)
         return cast("T", self._result)
 
@@ -98,14 +100,14 @@ class ProgramRun(Generic[T]):
 
 
 def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
-    """Run ``program`` to its end and return its result; see :class:`ProgramRun`."""
+    """Run a coroutine to its end, executing the collectives that it awaits on ``groups``, and return its result."""
     return ProgramRun(program, groups, factor_dtype).finish()
 
 
 def _start_wave(
     wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
 ) -> Callable[[], tuple[Tensor | None, ...]]:
-    """Start the collectives of a wave, and return a function that waits for the result of each request."""
+    """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
         if not isinstance(request, Compute):  # compute requests only matter to the simulated clock
@@ -125,14 +127,14 @@ def _start_wave(
 
 
 class _Message(NamedTuple):
-    """A collective request with the tensor that is sent for it."""
+    """A collective that an optimizer has asked for, with its input tensor in the dtype in which it is sent."""
 
     request: Collective
     sent: Tensor
 
     @property
     def is_gathered(self) -> bool:
-        """Whether every rank receives every rank's tensor."""
+        """Whether this collective runs as an all-gather, which an all-reduce between two ranks may also do."""
         request = self.request
         return isinstance(request, AllGather) or (
             isinstance(request, Reduce) and takes_one_hop(request.axis, request.label)
@@ -153,7 +155,7 @@ class _Message(NamedTuple):
         return self.sent.nbytes * copies * (size - 1) / size
 
     def finish(self, received: Tensor) -> Tensor:
-        """Return the request's result, given this message's part of the collective's output."""
+        """Convert the raw output ``received`` to the collective's result: cast back, then concatenated or averaged."""
         request = self.request
         if isinstance(request, Reduce) and self.is_gathered:
             received = received[0] + received[1]
@@ -204,7 +206,7 @@ def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], l
 
 
 def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[Any, Tensor]:
-    """Return the work handle and the output buffer, which for a gather or all-to-all has one entry per rank."""
+    """Start an async collective; return its handle and output, which is ``[ranks, ...]`` for gather or all-to-all."""
     request, x = message
     size = request.axis.size
     if isinstance(request, Reduce | Broadcast) and not message.is_gathered:

@@ -1,4 +1,4 @@
-"""A scenario's ``wire`` codecs and ``compression.replicas`` in a training script, with the compressors' state."""
+"""Compression of what an optimizer sends from a training script: message codecs and stateful gradient compressors."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class _Arguments(Settings):
 
 
 class Target(NamedTuple):
-    """A stack with the role and the current learning rate of its parameters."""
+    """A stack of same-shaped parameters with their kind (matrix, embedding, head or vector) and learning rate."""
 
     stack: ParamStack
     role: str
@@ -57,17 +57,18 @@ class Target(NamedTuple):
 
     @classmethod
     def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
-        """Return the target for a stack in a parameter group with this role."""
+        """Pair same-shaped parameters with their group's ``role`` and ``lr``; ``stacked`` experts count as matrices."""
         return cls(stack, "matrix" if role == "stacked" else role, lr)
 
 
 class Encoding:
-    """The codecs and the compressor of one optimizer. Their state is in the optimizer's ``state``.
+    """An optimizer's message codecs (such as quantizers) and gradient compressor, with state in ``optimizer.state``.
 
     Attributes:
         step: The step for which :meth:`begin_step` made this copy. It seeds the random numbers of stochastic codecs.
-        purpose: The label of the compressor's messages in a scenario's ledger. It also seeds those random numbers.
-        interval: Number of training steps per step of this optimizer; more than one for an outer optimizer.
+        purpose: The label that the compressor's messages have in a simulated run. It also seeds those random numbers.
+        interval: Number of training steps per step of this optimizer; more than one for an outer optimizer, as in
+            DiLoCo.
 
     Raises:
         InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
@@ -108,11 +109,11 @@ class Encoding:
 
     @property
     def needs_all_gradients(self) -> bool:
-        """Whether the compressor compares the gradients of the whole model."""
+        """Whether the gradient compressor needs the whole model's gradients at once, and so must wait for backward."""
         return self._method is not None and self._method.whole
 
     def create_state(self, target: Target) -> Entries:
-        """Return what each parameter's entry in the optimizer's ``state`` holds before the first step."""
+        """Return the initial step counter and compressor state of each parameter, to store in ``optimizer.state``."""
         entries: Entries = {param: {_STEP_KEY: torch.tensor(0)} for param in target.stack.params.values()}
         for param, method, link in self._iter_compressed([target]):
             initial = _initialize(param, method, link)
@@ -122,7 +123,7 @@ class Encoding:
         return entries
 
     def begin_step(self, state: State) -> Encoding:
-        """Return a copy for the next step, which reads ``state`` but does not change it until :meth:`commit`."""
+        """Return a copy of this object for the next optimizer step. It writes to ``state`` only in :meth:`commit`."""
         following = copy(self)
         following.step = read_step(state) + self.interval
         following._entries = state
@@ -130,12 +131,12 @@ class Encoding:
         return following
 
     def commit(self, params: Collection[Tensor]) -> None:
-        """Write the compressors' new states and the step number to the entries of ``params``."""
+        """Write the gradient compressors' new states and the step number to ``optimizer.state`` for ``params``."""
         for param, step in zip(params, torch.full([len(params)], self.step).unbind(), strict=True):
             self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
-        """Raise InputError if a compression group matches no parameter, and warn about groups without effect."""
+        """Raise InputError if a compressor's name pattern matches no parameter; warn about unused compressors."""
         if self._method is None:
             return
         roles = {name: target.role for target in targets for name in target.stack.params}
@@ -150,7 +151,7 @@ class Encoding:
             warnings.warn(note, stacklevel=1)
 
     async def apply_codecs(self, program: Coroutine[Any, Any, T]) -> T:
-        """Run ``program``, encoding the payloads of its collectives with the ``wire`` codecs."""
+        """Run the coroutine ``program``, encoding what its collectives send with the codec for that kind of data."""
 
         def replace_request(request: Request) -> Coroutine[Any, Any, Tensor] | None:
             if not isinstance(request, Collective) or request.label.free or request.label.wire not in self.wire:
@@ -171,7 +172,7 @@ class Encoding:
         return list(batches.values())
 
     async def compress(self, batch: Batch, grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
-        """Return the compressed mean over replicas of each padded gradient shard in ``batch``."""
+        """Average the gradient shards of ``batch`` over replicas with its compressor; return the means by parameter."""
         method = batch[0][1]
         named = {link.name: grads[param] for param, _, link in batch}
         states = {link.name: self._get_state(param, method, link) for param, _, link in batch}
@@ -210,13 +211,14 @@ class Encoding:
                 yield param, method, link
 
     def select_state(self, targets: Sequence[Target], saved: Entries, is_own: bool) -> Entries:
-        """Return this rank's part of a checkpoint. A compressor without saved state starts afresh.
+        """Return this rank's gradient compressor state from a checkpoint. A compressor without any starts afresh.
 
         Args:
             is_own: Whether the checkpoint was saved by this rank on this mesh, or does not record its origin.
 
         Raises:
-            InputError: If a compressor's state belongs to another method, or lacks ranks that this one needs.
+            InputError: If a compressor's state belongs to another kind of compressor, or lacks ranks that this one
+                needs.
         """
         step = read_step(saved)
         selected: Entries = {param: {_STEP_KEY: torch.tensor(step)} for param in saved}
@@ -239,20 +241,20 @@ class Encoding:
 
 
 def read_step(entries: Mapping[Tensor, Mapping[str, Any]]) -> int:
-    """Return the number of steps that the codecs have taken."""
+    """Return the step counter that seeds stochastic compression, as stored in ``optimizer.state``; 0 if absent."""
     # PyTorch's unflattening gives a missing key an empty dict.
     return max((int(entry.get(_STEP_KEY) or 0) for entry in entries.values()), default=0)
 
 
 def strip_encoding_state(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a parameter's saved entry without the keys of :class:`Encoding`."""
+    """Return a parameter's saved optimizer state without the gradient compressor's state and step counter."""
     return {key: x for key, x in entry.items() if key != _STEP_KEY and not _STATE_KEY.fullmatch(str(key))}
 
 
 def _select_rank(
     found: Mapping[str, Any], initial: Any, method: Aggregation, link: ReductionContext, note: NoteFn
 ) -> Any:
-    """Return this rank's plain state among those ``found`` in an entry, converted if they are from another mesh."""
+    """Return this rank's compressor state among the per-rank ones in ``found``, resharded if saved on another mesh."""
     mesh = link.worker.mesh
     own = MeshShape(mesh.replicas.size, mesh.shards.size)
     meshes = {MeshShape(*map(int, match.groups())) for match in map(_STATE_KEY.fullmatch, found) if match}

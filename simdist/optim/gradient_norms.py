@@ -1,4 +1,4 @@
-"""The norm of a script's gradients over all shards, and clipping as a scenario's ``clip_grad_norm`` does it."""
+"""The global norm of sharded gradients, and clipping by that norm inside an optimizer step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Clipping(NamedTuple):
     is_per_replica: bool
 
     async def apply(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> None:
-        """Scale the padded gradient shards in place."""
+        """Scale this rank's gradient shards in place, so that the norm over all shards is at most ``limit``."""
         norm = await compute_norm(stacks, grads, of_mean=not self.is_per_replica)
         factor = (self.limit / (norm + EPS)).clamp(max=1.0)
         for grad in grads.values():
@@ -28,11 +28,11 @@ class Clipping(NamedTuple):
 
 
 async def compute_norm(stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor], of_mean: bool) -> Tensor:
-    """Return the norm of this replica's gradient, given its padded shards, in at least float32.
+    """Return the L2 norm of this replica's whole gradient, given this rank's shards of it, in at least float32.
 
     Args:
-        of_mean: Whether to first average the gradients that stay local to a replica because their rule synchronizes the
-            replicas itself. The mean is used only for the norm.
+        of_mean: Whether to first average the gradients that stay local to a replica because their optimizer
+            synchronizes the replicas itself. The mean is used only for the norm.
     """
     by_axis: dict[str | None, list[Tensor]] = defaultdict(list)
     for stack in stacks:

@@ -1,4 +1,4 @@
-"""Construction of ``param_groups`` with one role per group, and of the names of their parameters."""
+"""Construction of ``param_groups`` that each hold one kind of parameter (matrix, embedding, ...), with names."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from simdist.program import MeshShape
 
 
 class GroupBuilder:
-    """Assigns names and roles to the parameters that a script passes to an optimizer or puts in its groups.
+    """Names an optimizer's parameters, and groups them by role: matrix, stacked, embedding, head or vector.
 
     Attributes:
         names: The name of each parameter in ``param_groups``.
         is_partition: Whether the optimizer is one rank's part of a ``ZeroRedundancyOptimizer``, which does not allow
             its parameter groups to be split.
-        needs_ddp_check: Whether parameters were replaced since the last step, so that the wrappers may have changed.
+        needs_ddp_check: Whether parameters were replaced since the last step, so that DDP or FSDP2 may be new.
     """
 
     #: The group keys that were already warned about. The default is for pickles from earlier releases.
@@ -51,7 +51,7 @@ class GroupBuilder:
         self._unassigned: set[Tensor] = set()
 
     def split(self, rule: Rule, param_group: Mapping[str, Any]) -> list[ParamGroup]:
-        """Return a group for each role among the parameters of a new group."""
+        """Split a new parameter group into one per role (matrix, embedding, ...), with a default ``lr`` and decay."""
         given = param_group["params"]
         if isinstance(given, set):
             raise InputError("got a set of parameters, whose order differs between ranks; expected a list")
@@ -89,7 +89,7 @@ class GroupBuilder:
         return groups
 
     def follow_edits(self, rule: Rule, groups: Sequence[dict[str, Any]]) -> None:
-        """Update the names after a script has edited ``groups``, and fill in missing roles and rates."""
+        """After a script edits ``param_groups``, update parameter names and fill in missing role, ``lr`` and decay."""
         for group in groups:
             if not isinstance(given := group["params"], list):
                 group["params"] = [given] if isinstance(given, Tensor) else list(given)
@@ -111,7 +111,7 @@ class GroupBuilder:
                 group.update(get_default_rates(rule, group["role"]) | group)
 
     def check_arguments(self, rule: Rule) -> None:
-        """Raise InputError if the initial parameters are flattened, or a pattern matches none of them."""
+        """Raise InputError if FSDP1 has flattened the parameters, or a name pattern in ``roles=`` matches none."""
         check_not_flattened(rule, self.names, self._unassigned)
         self._unassigned.clear()
         names = list(self.names.values())
@@ -123,10 +123,10 @@ class GroupBuilder:
                 )
 
     def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Validate the groups, which may grow until the first step. Warn once if none has a hidden matrix.
+        """Validate ``param_groups`` before a step. Warn once if a matrix optimizer such as Muon has no matrix to train.
 
         Raises:
-            InputError: If a learning rate or weight decay is invalid, or parameters are flattened or missing.
+            InputError: If a learning rate or weight decay is invalid, or FSDP1 has flattened the parameters.
         """
         check_rates(groups)
         if self._unassigned:
@@ -143,14 +143,14 @@ class GroupBuilder:
             self._expects_matrices = False
 
     def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
-        """Warn once about each group key that has no effect. ``fixed`` holds the arguments that no group overrides."""
+        """Warn once per ``param_groups`` key that has no effect. ``fixed`` has arguments that no group overrides."""
         for key, message in describe_unused_keys(rule, groups, fixed).items():
             if key not in self._reported_keys:
                 warnings.warn(message, stacklevel=1)
                 self._reported_keys |= {key}
 
     def list_estimates(self) -> dict[str, str]:
-        """Return the role of each parameter, by name, that was estimated and not given."""
+        """Return, by parameter name, the roles (matrix, embedding, ...) that were guessed from the model's layers."""
         return {
             name: self._inferred_roles[param]
             for param, name in self.names.items()
@@ -158,7 +158,7 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """Change an inferred role ``stacked`` to ``vector``, with a warning, if the rule does not support the shape."""
+        """Warn and treat a batch of matrices (experts) as a vector if the matrix optimizer rejects its shape."""
         name = self.names[param]
         try:
             shape = tuple(param.shape)

@@ -1,4 +1,4 @@
-"""The keys of ``param_groups``, as settings of the rule that updates each group."""
+"""Translation between the keys of ``param_groups`` and the hyperparameters of simdist's optimizer rules."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _NOT_FORWARDED = frozenset({"name", "lr", "weight_decay"})
 
 
 class ParamGroup(dict[str, Any]):
-    """An element of ``param_groups`` that falls back to the rule's settings for keys that it does not have.
+    """A dict in ``param_groups`` that answers missing keys with the hyperparameters of the optimizer rule ``rule``.
 
-    The rule's settings are not stored in the dict, because ``torch.distributed.checkpoint`` would then reject
+    Those hyperparameters are not stored in the dict, because ``torch.distributed.checkpoint`` would then reject
     checkpoints that lack them.
     """
 
@@ -43,7 +43,7 @@ class ParamGroup(dict[str, Any]):
 
 
 def make_rule(rule_class: type[Rule], settings: Mapping[str, Any]) -> Rule:
-    """Return the rule with these settings, or raise an InputError that names the invalid one."""
+    """Create an optimizer rule from its hyperparameters, or raise an InputError that names the invalid one."""
     try:
         return rule_class(**settings)
     except ValidationError as error:
@@ -51,13 +51,13 @@ def make_rule(rule_class: type[Rule], settings: Mapping[str, Any]) -> Rule:
 
 
 def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
-    """Return the learning rate and weight decay of a group that sets neither."""
+    """Return the default ``lr`` and ``weight_decay`` for parameters of the kind ``role`` (matrix, embedding, ...)."""
     rule = _get_role_rule(rule, role)
     return {"lr": rule.lr, "weight_decay": rule.matrix_decay if role in HIDDEN_ROLES else 0.0}
 
 
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
-    """Return the rule for a group's role, with the group's overrides except ``lr`` and ``weight_decay``."""
+    """Return the optimizer rule for a parameter group, with the group's hyperparameters except ``lr`` and decay."""
     rule = _get_role_rule(rule, group["role"])
     own = {key: group[key] for key in (vars(rule).keys() & group.keys()) - _NOT_FORWARDED}
     if group.get("momentum") is not None and (key := _find_momentum_key(rule)):
@@ -66,7 +66,7 @@ def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
 
 
 def have_same_layout(first: Rule, second: Rule) -> bool:
-    """Return whether two rules differ at most in coefficients, so that they can use the same stacks and state."""
+    """Return whether two optimizer rules can share state: they differ at most in nonzero betas, momentum or eps."""
 
     def describe(rule: Rule) -> dict[str, Any]:
         return {
@@ -88,12 +88,12 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
 
 
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:
-    """Return a message for each setting in ``groups`` that has no effect, by key.
+    """Return a warning message, by key, for each hyperparameter in ``param_groups`` that the optimizer ignores.
 
     Scripts and schedulers assign a key in all groups, so a key is reported only if no group uses it.
 
     Args:
-        fixed: The constructor's arguments that a group cannot override.
+        fixed: The optimizer's constructor arguments that a group cannot override.
     """
     given = {**vars(rule.rule_for("vector")), **vars(rule), **fixed}
     known = (given.keys() | _TORCH_KEYS) - _NOT_FORWARDED
@@ -128,7 +128,7 @@ def _describe_unused_key(rule: Rule, group: Mapping[str, Any], index: int, key: 
 
 
 def _keeps_auxiliary(rule: Rule, value: Any) -> bool:
-    """Return whether ``value`` describes the auxiliary optimizer that the rule already has."""
+    """Return whether ``value`` describes the optimizer that ``rule`` already uses for its non-matrix parameters."""
     try:
         return _replace_settings(rule, {"auxiliary": value}) == rule
     except InputError:

@@ -32,7 +32,7 @@ _STEPS = "local_steps"
 
 
 class OuterLoop(NamedTuple):
-    """The outer step that a scenario's schedule takes after each round of ``every`` local steps.
+    """Settings of a DiLoCo-style outer step, in which ``rule`` merges the replicas after ``every`` local steps.
 
     Attributes:
         wire, compression: The codecs and the compressor for the weight changes and the outer optimizer's messages.
@@ -51,10 +51,11 @@ class _OuterOptimizer(RuleOptimizerBase):
 
 
 class LocalUpdateOptimizer(RuleOptimizerBase):
-    """An optimizer that applies ``rule`` to each replica's own gradients, and the outer step ``loop`` once a round.
+    """A DiLoCo-style optimizer: replicas step on their own with ``rule``, and periodically take a joint outer step.
 
-    The other arguments are those of :class:`simdist.optim.OrthDion`. The state dict includes this replica's weights,
-    because replicas differ within a round and a trainer saves only the first replica's model.
+    ``loop`` configures the outer step. The other arguments are those of :class:`simdist.optim.OrthDion`. The state dict
+    includes this replica's weights, because replicas differ between outer steps and a trainer saves only the first
+    replica's model.
     """
 
     _is_local = True
@@ -99,7 +100,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
         return {name: param for stack in self._cache.stacks for name, param in stack.params.items()}
 
     def _prepare_outer(self) -> _OuterOptimizer:
-        """Return the outer optimizer, with an anchor per trained parameter. It is rebuilt until the first step."""
+        """Return the outer optimizer, which owns copies of the trained weights and is rebuilt until the first step."""
         params = self._get_trained()
         if self._outer is None or not self._local_steps:
             self._anchors = {name: _create_anchor(param) for name, param in params.items()}
@@ -175,7 +176,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
             self._restore_weights(weights)
 
     def _restore_weights(self, weights: Mapping[Tensor, Tensor]) -> None:
-        """Write this replica's weights now, and again before the model runs, because loaders and DDP overwrite them."""
+        """Load this replica's saved weights now and before the next forward, as loaders and DDP overwrite them."""
 
         def write(*_: Any) -> None:
             with torch.no_grad():
@@ -208,7 +209,7 @@ def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
 
 
 def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
-    """Return the anchors as one parameter group per role, taking each anchor's role from ``groups`` by name."""
+    """Group the outer optimizer's copies of the weights by the ``role`` that their originals have in ``groups``."""
     by_role: dict[str, list[tuple[str, Tensor]]] = {}
     for group in groups:
         for name in filter(anchors.__contains__, group["param_names"]):

@@ -48,7 +48,10 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 
 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
-    """Base class that adapts a rule to the interface of ``torch.optim``. :class:`OrthDion` describes the arguments."""
+    """Base class that runs a simdist optimizer rule, such as Muon, as a ``torch.optim.Optimizer`` under DDP or FSDP2.
+
+    :class:`OrthDion` describes the arguments.
+    """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     _encoding: Encoding | None = None
@@ -131,7 +134,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def sent_bytes(self) -> dict[str, int]:
         """The bytes that this rank sent for the last step, by axis, such as ``{"replicas": 4096, "shards": 512}``.
 
-        The count assumes ring algorithms, like the ledger's ``sent_bytes_per_worker``, and excludes FSDP's collectives.
+        The count assumes ring algorithms, and excludes FSDP's collectives.
         """
         return dict(self._sent_bytes)
 
@@ -151,7 +154,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._wrappers.locate()
 
     def _create_overlap(self) -> None:
-        """Let buckets start during the backward pass, if there are several and nothing needs all gradients at once."""
+        """Let the optimizer communicate during backward, if it has several buckets and nothing prevents it."""
         if (self._cache.buckets or 1) == 1 or self._process_groups.replicas.size == 1:
             return
         if self._encoding is not None and self._encoding.needs_all_gradients:
@@ -166,7 +169,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._overlap = BackwardOverlap(self, self._process_groups)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group of parameters, as one entry of ``param_groups`` for each role in it."""
+        """Add parameters, as one entry of ``param_groups`` for each role (matrix, embedding, ...) among them."""
         count = len(self.param_groups)
         self._builder.follow_edits(self.rule, self.param_groups)
         try:
@@ -181,7 +184,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             raise
 
     def _refresh(self, *, collective: bool = False) -> None:
-        """Apply the script's edits of ``param_groups``, ``state`` and the parameters."""
+        """Bring the internal stacked state in line with edits of ``param_groups``, ``state`` and the parameters."""
         self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
@@ -238,7 +241,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._sent_bytes = groups.collect_sent_bytes()
 
     def _update(self, grads: Mapping[Tensor, Tensor], is_finite: bool, are_averaged: bool) -> None:
-        """Update the parameters that have a padded gradient shard in ``grads``."""
+        """Run an optimizer step on the parameters in ``grads``, which has this rank's zero-padded gradient shards."""
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
         with self._check_step(grads, are_averaged):
@@ -282,7 +285,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @contextmanager
     def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
-        """Warn about equal first gradients on the replicas and, periodically, unequal weights or lost updates."""
+        """Around some steps, warn if replicas have equal gradients or unequal weights, or rounding undoes updates."""
         self._steps += bool(grads)
         is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
         with ExitStack() as checks:
@@ -309,7 +312,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
-        """Return whether ``stacks`` are still valid. This never rebuilds a stack, because that may communicate."""
+        """Return whether these stacks of same-shaped parameters still match ``param_groups``, without communicating."""
         self._builder.follow_edits(self.rule, self.param_groups)
         is_current = self._cache.follow_coefficients(self.rule, self.param_groups, self.state)
         return is_current and set(stacks) <= set(self._cache.stacks)
@@ -370,7 +373,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, without communication, for ``torch.save`` or ``torch.distributed.checkpoint``.
 
-        With ``replicas``, each replica has its own residuals. Either save on all ranks, or call
+        With ``replicas``, each replica has its own buffers, as for error feedback. Either save on all ranks, or call
         :meth:`consolidate_state_dict` on all ranks first.
         """
         with _allow_version_counters():
@@ -381,10 +384,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             return self._pack_state(entries, is_complete=self._consolidated is not None)
 
     def consolidate_state_dict(self) -> None:
-        """Send the state that differs between ranks to rank 0. All ranks must call it.
+        """Send the optimizer state that differs between ranks to rank 0. All ranks must call it.
 
         Until the next step, rank 0's ``state_dict()`` resumes every replica exactly, and can also be loaded on another
-        mesh. This stores a copy of each replica's residuals on rank 0. Lightning calls this method itself.
+        mesh. This stores a copy of each replica's buffers on rank 0. Lightning calls this method itself.
         """
         with _allow_version_counters():
             self._refresh(collective=True)
@@ -398,11 +401,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._consolidated = {param: select_rank_keys(entry) for param, entry in entries.items()}
 
     def merged_state_dict(self) -> dict[str, Any]:
-        """Return a ``state_dict()`` in which the replicas' residuals are averaged. All ranks must call it.
+        """Return a ``state_dict()`` with per-replica buffers, as for error feedback, averaged. All ranks must call it.
 
-        Orth-Dion depends only on the mean residual, so one replica can save the result, and any number of replicas can
-        resume from it. The losses are the same up to rounding, which includes the rounding of a ``factor_codec``. The
-        state of ``compression``, and a rule's state that cannot be averaged, are gathered from all replicas.
+        Orth-Dion depends only on their mean, so one replica can save the result, and any number of replicas can resume
+        from it. The losses are the same up to rounding, including that of quantized low-rank factors. A gradient
+        compressor's state, and optimizer state that cannot be averaged, are gathered from all replicas.
         """
         groups = self._process_groups.by_axis
         with _allow_version_counters():
@@ -444,7 +447,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """Load this rank's ``state_dict()``, or one that is consolidated or merged, which may be from another mesh.
 
         Raises:
-            InputError: If the state belongs to another rank, mesh, rule or model. The optimizer is then unchanged.
+            InputError: If the state belongs to another rank, mesh, optimizer or model. The optimizer is then unchanged.
         """
         # The base class would cast counters and ranks to the dtype of the parameters.
         state_dict = dict(state_dict)
@@ -471,7 +474,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
 
 class RuleOptimizer(RuleOptimizerBase):
-    """Any rule of :mod:`simdist.optimizers`, or your own, as a ``torch.optim.Optimizer``.
+    """Any optimizer rule of :mod:`simdist.optimizers`, or your own, as a ``torch.optim.Optimizer`` for DDP or FSDP2.
 
     ``RuleOptimizer(model, simdist.optimizers.Muon(lr=0.02))``
 
@@ -482,14 +485,15 @@ class RuleOptimizer(RuleOptimizerBase):
 class OrthDion(RuleOptimizerBase):
     """Orth-Dion (arXiv 2605.16341) for one process, DDP or FSDP2, with AdamW for embeddings, head and vectors.
 
-    It runs the same code as the scenario optimizer ``orth_dion``. Create it after ``fully_shard``, and before or after
-    DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that gradient and not on the
-    mean. All replicas must take or skip a step together: use ``GradScaler``, or decide by :meth:`compute_grad_norm`.
+    It runs the same code as the optimizer ``orth_dion`` of a simulated run (a scenario). Create it after
+    ``fully_shard``, and before or after DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping
+    acts on that gradient and not on the mean. All replicas must take or skip a step together: use ``GradScaler``, or
+    decide by :meth:`compute_grad_norm`.
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
-    the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
-    first beta. Orth-Dion's matrices have neither, so it does not affect them. A step may overwrite the tensors in
-    ``state``, but not those of an earlier ``state_dict()``.
+    the error-feedback buffer and restarts the low-rank basis. A group's ``momentum``, which cyclic schedulers set, is
+    its optimizer's ``mu`` or first beta. Orth-Dion's matrices have neither, so it does not affect them. A step may
+    overwrite the tensors in ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
@@ -498,28 +502,31 @@ class OrthDion(RuleOptimizerBase):
         [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
 
     Args:
-        params: A module, or parameters, named parameters or groups. The roles of a module's parameters are estimated
-            from its layers, and checked in its first forward pass against those that a scenario would infer. A group
-            may set ``role``, ``lr``, ``weight_decay`` and the other settings of its rule. Without a module or role,
-            every parameter with two or more dimensions is a matrix.
-        replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' factors and averaging the
-            other gradients. This disables the all-reduce of DDP or HSDP over those replicas. Pass a process group, a
-            one-dimensional mesh or the model. The model stands for the ranks of its DDP wrapper, the replicate
-            dimension of its HSDP mesh, or all ranks if it has no wrapper yet. The replicas must start with equal
-            parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
+        params: A module, or parameters, named parameters or groups. The roles of a module's parameters (matrix,
+            embedding, ...) select their optimizer. They are estimated from its layers, and checked in its first forward
+            pass against those that a scenario would infer. A group may set ``role``, ``lr``, ``weight_decay`` and the
+            other settings of its optimizer. Without a module or role, every parameter with two or more dimensions is a
+            matrix.
+        replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' low-rank factors and
+            averaging the other gradients. This disables the all-reduce of DDP or HSDP over those replicas. Pass a
+            process group, a one-dimensional mesh or the model. The model stands for the ranks of its DDP wrapper, the
+            replicate dimension of its HSDP mesh, or all ranks if it has no wrapper yet. The replicas must start with
+            equal parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
         roles: Maps name patterns to ``matrix``, ``stacked``, ``embedding``, ``head`` or ``vector``, like the setting
             ``workload.roles``. It overrides the groups and the inferred roles.
-        seed: Determines each matrix's initial basis, together with the matrix's name. Must be equal on all ranks.
-        factor_dtype: The dtype in which factors are sent and summed. None uses that of the parameters.
+        seed: Determines each matrix's initial low-rank basis, together with the matrix's name. Must be equal on all
+            ranks.
+        factor_dtype: The dtype in which low-rank factors are sent and summed. None uses that of the parameters.
         find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.
             This costs an all-reduce of four bytes per parameter tensor.
-        wire: The codecs for ``grads``, ``factors`` and ``statistics``, as in a scenario. They apply to what the
+        wire: Maps ``grads``, ``factors`` and ``statistics`` to codecs, such as ``bf16``. They apply to what the
             optimizer sends, and not to FSDP's own collectives.
         compression: A gradient compressor or ``{"groups": {...}}``, like a scenario's ``compression.replicas``. It runs
             in ``step()``, after any clipping, and keeps its state in the optimizer's ``state``.
-        buckets: Number of buckets, as in ``overlap.policy: dataflow``. Independent messages are sent together and, with
-            more than one bucket, during the backward pass. That overlap needs a second copy of the residual, and
-            process groups for each bucket. If None, ``step()`` sends the gradients and then the factors.
+        buckets: Number of parameter buckets, as in ``overlap.policy: dataflow``. Independent messages are sent together
+            and, with more than one bucket, during the backward pass. That overlap needs a second copy of the
+            error-feedback buffer, and process groups for each bucket. If None, ``step()`` sends the gradients and then
+            the factors.
         one_hop: Whether two replicas average by exchanging their whole payloads, like a scenario's ``mesh.one_hop``.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
@@ -585,7 +592,7 @@ def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf
 
 
 def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_unused: bool) -> dict[Tensor, Tensor]:
-    """Return the padded gradient shard of each parameter to update.
+    """Return this rank's gradient shard of each parameter to update, zero-padded to the same length on all ranks.
 
     Args:
         find_unused: Whether the replicas first agree on which parameters have a gradient on any of them.

@@ -1,9 +1,9 @@
-"""Programs that run concurrently with the backward pass, and issue collectives in the same order on all ranks.
+"""Optimizer updates that run concurrently with the backward pass, and issue collectives in one order on all ranks.
 
-A run starts once the previous run has issued its last exchange, without waiting for that exchange to complete. NCCL
-also requires a consistent order relative to the collectives of DDP and FSDP2, so on a GPU the calling thread blocks
-until the run has issued its collectives. That is cheap, because waiting for an NCCL collective blocks only a CUDA
-stream.
+An update starts once the previous one has issued its last collective between replicas, without waiting for it to
+complete. NCCL also requires a consistent order relative to the collectives of DDP and FSDP2, so on a GPU the calling
+thread blocks until the update has issued its collectives. That is cheap, because waiting for an NCCL collective blocks
+only a CUDA stream.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LATEST: list[Future[None]] = []
 
 
 class OrderedRun:
-    """A program that starts in a background thread. On a GPU, it runs on the CUDA stream with index ``lane``."""
+    """An optimizer update that issues its collectives from a thread, after earlier ones, on CUDA stream ``lane``."""
 
     def __init__(self, run: ProgramRun[Any], device: torch.device, lane: int) -> None:
         self.run = run
@@ -35,7 +35,7 @@ class OrderedRun:
         self._issued: Future[None] = Future()
 
     def start(self, exchanges: int | None) -> None:
-        """Start a thread that runs the program until it has issued ``exchanges`` exchanges, or to its end if None."""
+        """Issue the update's first ``exchanges`` rounds of cross-replica collectives (None: all) from a new thread."""
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
         previous = [*_LATEST]
@@ -58,7 +58,7 @@ class OrderedRun:
             self._issued.set_result(None)
 
     def finish(self) -> None:
-        """Run the rest of the program in this thread. Call :func:`wait_for_issuing` first."""
+        """Complete, in this thread, the update begun in the background. Call :func:`wait_for_issuing` first."""
         self._issued.result()
         with self._use_stream():
             self.run.finish()
@@ -70,7 +70,7 @@ class OrderedRun:
 
 
 def wait_for_issuing() -> None:
-    """Wait until no started run will issue a collective from another thread."""
+    """Wait until the background threads of all optimizer updates have issued (not completed) their collectives."""
     wait(_LATEST)
 
 
@@ -81,5 +81,5 @@ def _get_stream(device: torch.device, lane: int) -> torch.cuda.Stream:
 
 @cache
 def _wait_at_exit() -> None:
-    """Wait for the latest run at exit: a thread that returns from torch during shutdown would abort the process."""
+    """Make exit wait for the last update thread: one that returns from torch during shutdown aborts the process."""
     atexit.register(lambda: wait(_LATEST, _EXIT_SECONDS))

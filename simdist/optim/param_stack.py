@@ -1,4 +1,4 @@
-"""A script's parameters as the stacks that rules update."""
+"""Stacks of same-shaped parameters, which an optimizer updates together as one batched tensor."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from simdist.program import Worker
 
 
 class ParamInfo(NamedTuple):
-    """A parameter as :func:`simdist.optimizers.param_groups.stacks` sees it."""
+    """A parameter's name, shape and kind (matrix, embedding, ...), by which it is batched with similar ones."""
 
     name: str
     shape: tuple[int, ...]
@@ -25,7 +25,7 @@ class ParamInfo(NamedTuple):
 
     @classmethod
     def from_param(cls, name: str, param: Tensor, role: str) -> ParamInfo:
-        """Describe ``param``, flattened to at most two dimensions unless its role is ``stacked``."""
+        """Describe ``param``, flattened to at most 2-D unless ``role`` is ``stacked`` (a batch of matrices)."""
         shape = tuple(param.shape) or (1,)
         if role == "stacked":
             return cls(name, shape, "matrix")
@@ -53,10 +53,10 @@ class ParamStack:
     Attributes:
         group: Index of the parameter group.
         params: The parameters by name, in stack order.
-        formats: The result of :meth:`read_formats` for which the state was created.
-        rows: Length of dimension 0 in a padded shard.
+        formats: Each parameter's (is DTensor, shape, dtype, device) when the state was created.
+        rows: Length of dimension 0 in a shard, which is zero-padded to the same length on all ranks.
         shard_axis: The name of the axis over which the rows are sharded, if any.
-        state: The rule's state for the whole stack.
+        state: The optimizer state of all the parameters, batched along dimension 0.
         bucket: The index of the bucket in which the stack is updated during the backward pass.
         is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
         took_usual_branches: Whether every data-dependent branch of the last step had its usual outcome. If so, the next
@@ -84,17 +84,17 @@ class ParamStack:
 
     @property
     def is_local(self) -> bool:
-        """Whether each replica updates the stack on its own, so that all of its state differs between them."""
+        """Whether each replica updates these parameters on its own, as in DiLoCo, with its own optimizer state."""
         return self.assignment.stack.mesh.replicas < self.worker.mesh.replicas.size
 
     @property
     def rule_worker(self) -> Worker:
-        """The worker handle that is passed to the rule. It spans only this replica if the stack :attr:`is_local`."""
+        """The handle through which the optimizer rule communicates; limited to this replica if each steps alone."""
         return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
     def syncs_replicas(self) -> bool:
-        """Whether the rule takes each replica's own gradient, and synchronizes the replicas itself."""
+        """Whether the optimizer takes these parameters' unaveraged gradients, and synchronizes the replicas itself."""
         stack = self.assignment.stack
         return stack.mesh.replicas > 1 and self.assignment.rule.syncs_replicas(stack.shape, stack.mesh)
 
@@ -103,15 +103,15 @@ class ParamStack:
         return {name: (isinstance(x, DTensor), x.shape, x.dtype, x.device) for name, x in self.params.items()}
 
     def to_shard(self, x: Tensor) -> Tensor:
-        """Return this rank's padded shard ``[rows, ...]`` of a parameter or its gradient."""
+        """Return this rank's shard of a parameter or gradient, zero-padded along dimension 0 to the common length."""
         return pad_rows(to_local(x).reshape(-1, *self.assignment.shape[1:]), self.rows)
 
     def stack_params(self) -> Tensor:
-        """Return a copy of the parameters' shards as one stack."""
+        """Return a copy of this rank's shards of the same-shaped parameters, batched along dimension 0."""
         return self.assignment.joined({name: self.to_shard(param) for name, param in self.params.items()})
 
     def detach_state(self) -> None:
-        """Copy the state if it is exported, so that it can be overwritten."""
+        """Clone the optimizer state if a ``state_dict()`` shares its tensors, so that a step can overwrite them."""
         if self.is_exported:
             self.state = tree_map_only(Tensor, Tensor.clone, self.state)
             self.is_exported = False
@@ -125,7 +125,7 @@ class ParamStack:
 
 
 class UpdateSettings(NamedTuple):
-    """A parameter group's settings for one step of a stack. ``negates`` flips the gradients, for ``maximize``."""
+    """A parameter group's optimizer rule, ``lr`` and weight decay for one step. ``negates`` is for ``maximize``."""
 
     rule: Rule
     lr: float

@@ -1,4 +1,4 @@
-"""Conversion between a stack's state and the per-parameter state of ``torch.optim``.
+"""Conversion between the batched optimizer state of same-shaped parameters and ``torch.optim``'s per-parameter state.
 
 ``torch.distributed.checkpoint`` assumes that plain tensors under the same key are equal on all ranks. A state field
 that is sharded like its parameter is therefore saved as a DTensor, and any other field that differs between ranks has
@@ -33,12 +33,12 @@ ONE_FILE_HINT = (
 
 
 class _Field(NamedTuple):
-    """How a field of a stack's state is stored.
+    """How one field of the batched optimizer state of same-shaped parameters is stored in ``optimizer.state``.
 
     Attributes:
         kind: A ``rows`` field has one tensor per parameter, sharded like the parameter, and a ``shared`` field has one
             that is equal on all shards. A ``scalar`` is repeated for every parameter. An ``opaque`` field cannot be
-            split, and is stored with the stack's first parameter.
+            split, and is stored with the first of the parameters.
         averages: Whether the replicas' values differ, but may all be replaced by their mean.
     """
 
@@ -49,7 +49,7 @@ class _Field(NamedTuple):
 
 
 def describe_fields(stack: ParamStack) -> list[_Field]:
-    """Return how each field of the stack's state is stored."""
+    """Return the key in ``optimizer.state`` and the sharding of each field of these parameters' optimizer state."""
     a = stack.assignment
     mesh = stack.worker.mesh
     layouts = a.rule.describe_state()
@@ -74,16 +74,16 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
-    """Return the fields that hold a residual per replica whenever the rule synchronizes the replicas itself."""
+    """Return the optimizer state fields, such as error feedback, that differ by replica if gradients do."""
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
 
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Return each parameter's state as views of the stack's state. The views include padding rows.
+    """Split the batched optimizer state of same-shaped parameters into per-parameter views, with any shard padding.
 
     Args:
-        means: The result of :func:`average_state`, to be stored instead of this replica's own values.
+        means: State fields averaged over the replicas, by name, to return instead of this replica's own values.
     """
     states: dict[Tensor, dict[str, Any]] = {param: {} for param in stack.params.values()}
     for name, key, kind, _ in describe_fields(stack):
@@ -103,7 +103,7 @@ def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) ->
 
 
 def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Like :func:`split_state`, but copy the sharded fields to DTensors, for a checkpoint."""
+    """Return each parameter's optimizer state for a checkpoint: sharded fields as DTensor copies, others as views."""
     states = split_state(stack, means)
     if stack.worker.mesh.shards.size == 1:
         return states
@@ -115,7 +115,7 @@ def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -
 
 
 async def average_state(stack: ParamStack) -> dict[str, Tensor]:
-    """Return the mean over replicas of each field that may be replaced by it."""
+    """Return the mean over replicas of each optimizer state field that may be averaged, such as error feedback."""
     replicas = stack.worker.mesh.replicas
     names = [field.name for field in describe_fields(stack) if field.averages]
     return {name: await replicas.mean(getattr(stack.state, name), wire="statistics") for name in names}
@@ -162,7 +162,7 @@ def _locate_shard(x: Tensor) -> tuple[int, int]:
 
 
 def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> Any:
-    """Return a stack's state from copies of its parameters' states; the inverse of :func:`export_state`.
+    """Return the batched optimizer state of a stack of same-shaped parameters, copied from their states in ``saved``.
 
     Raises:
         InputError: If a field is missing, belongs to another rank or has the wrong shape.

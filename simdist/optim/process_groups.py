@@ -30,7 +30,8 @@ class ProcessGroups:
 
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
-        replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
+        replicas: The data-parallel mesh axis that the optimizer synchronizes. Its size is one if gradients arrive
+            averaged.
         is_local: Whether the replicas keep their own gradients, and only an outer optimizer synchronizes them.
         by_axis: The process group of each axis, by name.
         hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
@@ -74,7 +75,7 @@ class ProcessGroups:
         return copy
 
     def require_replicas(self, key: str) -> None:
-        """Raise InputError if the setting ``key`` would be ignored because the gradients arrive averaged."""
+        """Raise InputError if the argument ``key`` is given to a multi-rank optimizer without a replica group."""
         self._required_key = key
         if not dist.is_initialized():
             self._waiting_key = key
@@ -95,7 +96,7 @@ class ProcessGroups:
         self._waiting_key = None
 
     def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
-        """Synchronize over ``group`` from now on. Raise InputError if it is None and a setting needs replicas."""
+        """Make ``group`` the data-parallel replica group. Raise InputError if it is None and an argument needs one."""
         self.by_axis.pop("replicas", None)
         if group is not None:
             self.by_axis["replicas"] = group
@@ -104,22 +105,22 @@ class ProcessGroups:
             self.require_replicas(self._required_key)
 
     def is_replica_group(self, group: dist.ProcessGroup) -> bool:
-        """Return whether ``group`` has the ranks of the replicas."""
+        """Return whether ``group`` has the same ranks as the data-parallel group that the optimizer synchronizes."""
         own = self.by_axis.get("replicas")
         return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
 
     @property
     def averaged(self) -> Axis:
-        """The axis over which a step averages: ``replicas``, or an axis of size one if ``is_local``."""
+        """The mesh axis over which gradients are averaged: the replicas, or an axis of size one if each steps alone."""
         return Axis.from_rank("replicas", 1, 0) if self.is_local else self.replicas
 
     @property
     def has_placeholders(self) -> bool:
-        """Whether ``simdist launch`` runs the script on tensors without real values."""
+        """Whether the script runs under the simulator (``simdist launch``) on tensors without real values."""
         return any(getattr(group, "has_placeholders", False) for group in self.by_axis.values())
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
-        """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.
+        """Register the process group that shards dimension 0 of ``param``; return its axis name, or None if unsharded.
 
         Raises:
             InputError: If it is sharded in any other way, or its mesh includes other replicas.
@@ -155,7 +156,7 @@ class ProcessGroups:
         return axis
 
     def make_worker(self, shard_axis: str | None, seed: int) -> Worker:
-        """Return this rank's handle for parameters that are sharded over ``shard_axis``."""
+        """Return the handle through which an optimizer rule runs collectives over the replicas and ``shard_axis``."""
         replicas = self.replicas
         shards = Axis.from_rank("shards", 1, 0) if shard_axis is None else self._make_axis(shard_axis)
         assert replicas.index is not None

@@ -1,8 +1,8 @@
-"""The entries of a checkpoint that differ between ranks, whose keys name the rank, as in ``buffer@replica1``.
+"""The optimizer state that differs between ranks, whose checkpoint keys name the rank, as in ``buffer@replica1``.
 
 ``torch.distributed.checkpoint`` loads only into keys and shapes that a checkpoint has. A new key, or a tensor with a
 dimension for the replicas, would therefore make earlier checkpoints unloadable. The mesh on which a state was saved is
-instead appended to a value that every loader restores, the last parameter group's role, as in
+instead appended to a value that every loader restores, the last parameter group's ``role`` string, as in
 ``head@replicas2@shards4@rank0``.
 """
 
@@ -35,20 +35,20 @@ class Origin(NamedTuple):
 
     @classmethod
     def from_stacks(cls, stacks: Sequence[ParamStack], is_complete: bool = False) -> Origin:
-        """Return the origin of the state that this rank saves."""
+        """Return the mesh sizes of these parameters with this rank's number, which is None if ``is_complete``."""
         meshes = [stack.worker.mesh for stack in stacks]
         replicas = max((mesh.replicas.size for mesh in meshes), default=1)
         shards = max((mesh.shards.size for mesh in meshes), default=1)
         return cls(replicas, shards, dist.get_rank() if dist.is_initialized() and not is_complete else None)
 
     def write(self, groups: Sequence[dict[str, Any]]) -> None:
-        """Record the origin in the ``param_groups`` of a state dict."""
+        """Record the saving mesh and rank in a state dict, as a suffix of its last parameter group's ``role``."""
         rank = "" if self.rank is None else f"@rank{self.rank}"
         groups[-1]["role"] += f"@replicas{self.replicas}@shards{self.shards}{rank}"
 
 
 def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], Origin | None]:
-    """Return the ``param_groups`` of a state dict with their plain roles, and the origin if they record one."""
+    """Strip the saving mesh and rank from the ``role`` strings of saved ``param_groups``; return both separately."""
     plain = list(groups)
     origin = None
     for index, group in enumerate(groups):
@@ -59,15 +59,16 @@ def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str,
 
 
 def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the part of a parameter's entry whose keys name a rank."""
+    """Return the rank-specific items of a parameter's optimizer state, with keys such as ``buffer@replica1``."""
     return {key: x for key, x in entry.items() if "@replica" in str(key) or "@shard" in str(key)}
 
 
 def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
-    """Gather the rank-specific keys of ``entries`` over ``group``, on all ranks if ``to_all``, else on the first.
+    """Gather each parameter's rank-specific optimizer state over ``group``, to all ranks or only to its first.
 
     Args:
-        over_shards: Whether the group's ranks hold different rows. Only keys that name a shard are then gathered.
+        over_shards: Whether the group's ranks are FSDP shards (keys with ``@shard``) or replicas (keys with
+            ``@replica``).
     """
     marker = "@shard" if over_shards else "@replica"
     own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
@@ -96,7 +97,7 @@ class ExportedTensors:
     PyTorch's loaders start from the optimizer's own state dict, and keep what the checkpoint does not overwrite.
 
     Attributes:
-        origin: The origin that this state dict records.
+        origin: The saving mesh and rank that this state dict records, if any.
     """
 
     def __init__(self, entries: Entries, origin: Origin | None) -> None:
@@ -106,7 +107,7 @@ class ExportedTensors:
         self._devices = {x.device for x in tensors if x.ndim}
 
     def are_untouched(self, values: Iterable[Any]) -> bool:
-        """Return whether the nested ``values`` have tensors, and none of them comes from a checkpoint."""
+        """Return whether ``values`` has tensors, all as the last ``state_dict()`` left them, and so not loaded."""
         tensors = [x for x in map(to_local, iter_tensors(list(values))) if x.ndim and x.numel()]
         return bool(tensors) and all(map(self._is_untouched, tensors))
 

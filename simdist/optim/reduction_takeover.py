@@ -35,7 +35,7 @@ Wrapper: TypeAlias = Any
 
 @dataclass
 class _Reduction:
-    """A wrapper's all-reduce over ``replicas``. ``hybrid`` is FSDP2's own description of an HSDP mesh."""
+    """Whether a DDP or FSDP2 wrapper's gradient all-reduce is suspended. ``hybrid`` is FSDP2's original mesh info."""
 
     replicas: dist.ProcessGroup
     hybrid: HSDPMeshInfo | None = None
@@ -57,7 +57,7 @@ def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
 
 
 def suspend_reduction(wrapper: Wrapper) -> bool:
-    """Stop a wrapper from averaging gradients over replicas, and return whether it was averaging until now.
+    """Stop DDP or FSDP2 from averaging gradients over replicas, and return whether it was averaging until now.
 
     Raises:
         RuntimeError: If the script has given DDP a communication hook of its own.
@@ -118,7 +118,7 @@ def _watch_optimizer_steps() -> None:
 
 
 def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Before any other optimizer steps, average its current gradients and resume the wrappers' all-reduce."""
+    """Before an ordinary optimizer steps, average its gradients and resume the suspended all-reduce of DDP or HSDP."""
     # A wrapper such as Lookahead shares the groups of the optimizer inside it.
     own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}
     if any(id(group) in own_groups for group in optimizer.param_groups):
@@ -135,7 +135,7 @@ def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
 
 
 def list_wrapped_parameters(wrapper: Wrapper) -> list[Tensor]:
-    """Return the parameters whose gradients a wrapper reduces."""
+    """Return the parameters whose gradients a DDP module, or one of FSDP2's parameter groups, reduces."""
     if isinstance(wrapper, DistributedDataParallel):
         return list(wrapper.parameters())
     return [one.sharded_param for one in wrapper.fsdp_params]
@@ -164,7 +164,7 @@ def find_fsdp_replicas(module: nn.Module) -> dict[Wrapper, dist.ProcessGroup]:
 
 
 def require_parameters(members: Iterable[tuple[str, Tensor]], params: Collection[Tensor], wrapper: str) -> None:
-    """Raise InputError if a wrapper's trainable ``members`` are not all in ``params``, since those would diverge."""
+    """Raise InputError if the optimizer's ``params`` lack a trainable DDP or HSDP parameter, which would diverge."""
     for name, param in members:
         if param.requires_grad and param not in params:
             raise InputError(

@@ -21,12 +21,12 @@ _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether to check the ``count``-th step: 1, 2, 4, ... and then every 1,024th."""
+    """Return whether optimizer step ``count`` runs the periodic sanity checks: 1, 2, 4, ... and then every 1,024th."""
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
 
 
 def take_sample(x: Tensor) -> Tensor:
-    """Return a copy of a few evenly spaced elements of this rank's shard."""
+    """Return a copy of up to a few thousand evenly spaced elements of this rank's shard of ``x``."""
     flat = to_local(x.detach()).flatten()
     return flat[:: len(flat) // _SAMPLES | 1].clone(memory_format=torch.contiguous_format)
 

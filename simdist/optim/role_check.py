@@ -1,4 +1,4 @@
-"""Comparison of an optimizer's estimated roles with those that a scenario would infer from the first forward pass."""
+"""A check, in the first forward pass, that an optimizer has guessed correctly which weights are embeddings or heads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
 
 
 def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
-    """Warn if the module's next forward pass with gradients contradicts ``estimates``, the roles by name."""
+    """Warn if the module's next training forward contradicts the guessed parameter kinds (matrix, head, ...)."""
     cancel_role_check(module)
     inner = unwrap_module(module)
     if estimates and not isinstance(inner, torch.jit.ScriptModule):
@@ -36,7 +36,7 @@ def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None
 
 
 def cancel_role_check(module: nn.Module) -> None:
-    """Remove the hook of :func:`schedule_role_check`, if it is still there."""
+    """Remove the forward hook that verifies the parameters' guessed kinds (matrix, head, ...), if it is still there."""
     if (pending := _PENDING.pop(unwrap_module(module), None)) is not None:
         pending.handle.remove()
 

@@ -1,4 +1,4 @@
-"""Names and roles of the parameters that a script passes to an optimizer."""
+"""Names and roles (matrix, embedding, head, ...) of an optimizer's parameters. The role selects the update rule."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
 
 
 def choose_name(name: str | None, taken: Collection[str]) -> str:
-    """Return a name that is not taken, based on ``name`` if there is one. Separate modules can have equal names."""
+    """Return a parameter name that is not in ``taken``: ``name``, with a suffix if needed, or ``param<N>`` for None."""
     name = f"param{len(taken)}" if name is None else name
     while name in taken:
         name = f"{name}#{len(taken)}"
@@ -41,7 +41,7 @@ def choose_name(name: str | None, taken: Collection[str]) -> str:
 
 
 def rename_parameters(groups: Sequence[dict[str, Any]], old: Mapping[Tensor, str]) -> dict[Tensor, str]:
-    """Return the names of the parameters in edited groups. A replacement inherits the old parameter's name.
+    """Return each parameter's name after a script has edited ``param_groups``. A replacement inherits the old name.
 
     Raises:
         InputError: If a parameter is not a tensor, or appears twice.
@@ -67,13 +67,13 @@ def check_new_parameter(param: object, names: Mapping[Tensor, str]) -> None:
 
 
 def infer_roles(module: nn.Module) -> dict[Tensor, str]:
-    """Return the role of each of the module's parameters, as estimated before any forward pass."""
+    """Guess each parameter's role (matrix, stacked, embedding, head or vector) from the module's layers alone."""
     params = dict(module.named_parameters())
     return {params[name]: role.setting for name, role in param_roles.infer_roles(None, params, module).items()}
 
 
 def choose_role(name: str, param: Tensor, patterns: Mapping[str, str], default: str | None) -> str:
-    """Return the role of the last pattern that matches ``name``, else ``default``, else the one that the shape implies.
+    """Return a parameter's role (matrix, head, ...): by the last matching pattern, else ``default``, else by shape.
 
     Raises:
         InputError: If the role is unknown or needs more dimensions than the parameter has.

@@ -1,4 +1,4 @@
-"""The optimizer and the learning rate scheduler with which a training script repeats a scenario's method."""
+"""Construction of a real optimizer and learning rate scheduler from the configuration of a simulated run (scenario)."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def build_optimizer(
     find_unused_parameters: bool = False,
     trust: bool = False,
 ) -> tuple[torch.optim.Optimizer, LambdaLR]:
-    """Return an optimizer and a scheduler that apply a scenario's training method to ``model``, under DDP or FSDP2.
+    """Return an optimizer and a scheduler that train ``model``, under DDP or FSDP2, as a simulated scenario does.
 
     They reproduce the scenario's optimizer, learning rate schedule, weight decay, clipping, codecs, compression and
-    overlap. With a schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step at
-    the end of each round. Step the scheduler after each ``step()``, and do not clip again. The optimizer has the
-    methods of :class:`OrthDion`.
+    overlap. With a schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step
+    after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer has
+    the methods of :class:`OrthDion`.
 
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
@@ -60,11 +60,12 @@ def build_optimizer(
         0.005
 
     Args:
-        scenario: A scenario, its Python or YAML file, or a run folder.
+        scenario: A simulated run's configuration, its Python or YAML file, or a run folder.
         model: The model to train, before or after DDP wraps it, and after ``fully_shard``.
         settings: Overrides by dotted key. Set ``steps`` to the length of the job, over which the learning rate decays.
-        replicas, find_unused_parameters: As for :class:`OrthDion`. By default, ``replicas`` is the model.
-        roles: As for :class:`OrthDion`. By default, the scenario's ``workload.roles``.
+        replicas: The data-parallel process group, 1-D mesh or model to synchronize over. By default, ``model``.
+        find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.
+        roles: Maps name patterns to ``matrix``, ``embedding``, etc. By default, the scenario's ``workload.roles``.
         trust: Whether to import code that is stored with a run folder or YAML file.
 
     Raises:
@@ -98,7 +99,7 @@ def build_optimizer(
 
 
 def _describe_job(scenario: Scenario) -> Job:
-    """Return the job from which a schedule derives its optimizers. The script supplies the task."""
+    """Return the scenario's optimizer, mesh and learning rate settings as a ``Job`` that has no model or data."""
     batch = getattr(scenario.workload, "batch", None)
     if scenario.lr_schedule.scaling != "none" and not isinstance(batch, int):
         raise InputError(
@@ -145,7 +146,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
 
 
 def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
-    """Split each parameter group by the weight decay that the job assigns to the names."""
+    """Split the optimizer's ``param_groups`` in place, so that each parameter gets the decay set for its name."""
     groups: list[dict[str, Any]] = []
     for group in optimizer.param_groups:
         by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)

@@ -1,4 +1,4 @@
-"""The stacks of an optimizer, which follow its ``param_groups`` and ``state``.
+"""Batching of an optimizer's same-shaped parameters into stacks, kept in line with ``param_groups`` and ``state``.
 
 As in ``torch.optim``, those two attributes define the optimizer, and scripts and wrappers may edit them at any time.
 """
@@ -28,7 +28,7 @@ from simdist.program import MeshShape
 
 
 class _Layout(NamedTuple):
-    """The role and rule of each group, and the group index of each parameter that needs state."""
+    """Each parameter group's kind (matrix, head, ...) and optimizer rule, and each trained parameter's group index."""
 
     roles: list[str]
     rules: list[Rule]
@@ -36,11 +36,11 @@ class _Layout(NamedTuple):
 
 
 class StackCache:
-    """The stacks of an optimizer's parameters. If a method raises, the stacks and the state are unchanged.
+    """An optimizer's stacks of same-shaped parameters, with their state. A method that raises changes neither.
 
     Attributes:
-        views: The stacks with their entries in ``state``, in the same order on all ranks.
-        buckets: The number of buckets among which the stacks are divided, if any.
+        views: The stacks with their views in ``optimizer.state``, in the same order on all ranks.
+        buckets: The number of gradient buckets among which the stacks are divided, if any.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -71,15 +71,15 @@ class StackCache:
 
     @property
     def stacks(self) -> list[ParamStack]:
-        """The stacks, as of the last refresh."""
+        """The optimizer's stacks of same-shaped parameters, as they were last built from ``param_groups``."""
         return [views.stack for views in self.views]
 
     def get_rule(self, stack: ParamStack) -> Rule:
-        """Return the rule of the stack's group, with its current coefficients."""
+        """Return the optimizer rule for the parameter group of ``stack``, with its current momentum, betas and eps."""
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Return whether the stacks still match ``groups``, ignoring state edits. If so, update :meth:`get_rule`."""
+        """Adopt new momentum, betas or eps from ``groups``; return False instead if parameters must be stacked anew."""
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
         if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):
@@ -88,7 +88,7 @@ class StackCache:
 
     @torch.no_grad()
     def refresh(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State, collective: bool) -> None:
-        """Rebuild the stacks whose parameters, settings or state have changed, and stack new parameters.
+        """Batch same-shaped parameters into stacks, redoing those whose parameters, settings or state have changed.
 
         Args:
             collective: Whether all ranks make this call, so that it may communicate.
@@ -134,7 +134,7 @@ class StackCache:
         select: Callable[[Sequence[Target]], State],
         state: State,
     ) -> None:
-        """Rebuild all stacks from a checkpoint's groups and entries, and replace the contents of ``state``.
+        """Rebuild the stacks of same-shaped parameters from a checkpoint, and put its optimizer state in ``state``.
 
         Args:
             select: Returns this rank's part of ``saved``, given the stacks that the groups define.
@@ -171,7 +171,7 @@ class StackCache:
         )
 
     def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:
-        """Yield newly initialized stacks for the parameters that are not in ``kept``."""
+        """Batch the parameters not in ``kept`` by group, shape, dtype and sharding; yield each with initial state."""
         stacked = {param for views in kept for param in views.stack.params.values()}
         alike: dict[tuple[int, str | None, torch.dtype, torch.device], dict[str, Tensor]] = defaultdict(dict)
         for param, index in layout.groups.items():
@@ -195,7 +195,7 @@ class StackCache:
     def _make_views(
         self, layout: _Layout, wholes: Iterable[ParamStack], saved: State, previous: Mapping[Tensor, StateViews]
     ) -> Iterator[StateViews]:
-        """Yield the views of newly initialized stacks, after dividing them by saved state and by bucket."""
+        """Split stacks of same-shaped parameters by saved step count and bucket; yield views of each part's state."""
         buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for whole in wholes:
             parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)

@@ -1,4 +1,4 @@
-"""One step of a stack: in place if its rule allows that, and otherwise on stacked copies."""
+"""One optimizer step for a stack of same-shaped parameters: in place if the optimizer allows it, else on copies."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def runs_asynchronously(x: Tensor) -> bool:
 
 
 class StackUpdate:
-    """One step of a stack, for the parameters in ``used``.
+    """One optimizer step for a stack of same-shaped parameters, of which only those in ``used`` have a gradient.
 
     Args:
         is_early: Whether the step starts during backward and may be abandoned, so that nothing may change before
@@ -31,7 +31,7 @@ class StackUpdate:
     Attributes:
         is_in_place: Whether the step updates the weights in place, and so reads them only when it is committed.
         surprises: For each data-dependent branch on a GPU, a boolean tensor that is true if the condition had its
-            unusual outcome. The rule takes the usual branch without waiting for the device, so if this list is not
+            unusual outcome. The optimizer takes the usual branch without waiting for the device, so if this list is not
             empty, only :meth:`settle` commits the step.
     """
 
@@ -51,12 +51,12 @@ class StackUpdate:
         self.surprises: list[Tensor] = []
 
     def is_current(self, settings: UpdateSettings) -> bool:
-        """Return whether the state and the settings are still those from which an early update started."""
+        """Return whether the optimizer state and ``settings`` are unchanged since this update began during backward."""
         versions = [tensor._version for tensor in iter_tensors(self.stack.state)]
         return settings == self._settings and self.stack.state is self._state and versions == self._versions
 
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
-        """Compute the update from the padded gradient shards ``grads``."""
+        """Compute the optimizer update from this rank's gradient shards, and apply it unless it is speculative."""
         stack = self.stack
         a = self._assignment
         worker = stack.rule_worker.labelled("optimizer", a.stack.title)
@@ -84,7 +84,7 @@ class StackUpdate:
         return usual if self.stack.took_usual_branches else bool(condition)
 
     async def settle(self, is_surprised: bool) -> None:
-        """Correct any wrongly guessed branch and commit. ``is_surprised`` is whether any of ``surprises`` is true."""
+        """Apply an update that guessed its branches to avoid a GPU sync, after correcting it if a guess was wrong."""
         assert self._pending is not None
         if is_surprised and self.stack.took_usual_branches:
             self._pending = await self._pending.correct()
@@ -93,7 +93,7 @@ class StackUpdate:
         self.commit()
 
     def commit(self) -> None:
-        """Write the results of :meth:`compute` to the parameters and the state, unless they are already written."""
+        """Write the computed update to the parameters and optimizer state, unless a guessed branch is unchecked."""
         if self.surprises:
             return
         stack = self.stack
@@ -117,5 +117,5 @@ class StackUpdate:
         return -grad if self._settings.negates else grad
 
     def _to_entries(self, shard: Tensor) -> Tensor:
-        """Return a parameter's padded shard as its entries of the stack, ``[entries, rows, ...]``."""
+        """Reshape a parameter's shard to ``[n, rows, ...]``, where n is 1 unless it holds several matrices."""
         return shard.flatten(0, -3) if self._assignment.whole else shard[None]

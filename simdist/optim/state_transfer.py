@@ -1,4 +1,4 @@
-"""Transfer of per-parameter state to new stacks, after a checkpoint is loaded or a script edits the optimizer."""
+"""Rebuilding of batched optimizer state from per-parameter state, after a checkpoint load or a script's edits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _RESET_HINT = "Call optimizer.state.clear() to restart from the initial state"
 def partition_by_state(
     stack: ParamStack, saved: State, previous: Mapping[Tensor, StateViews]
 ) -> list[dict[str, Tensor]]:
-    """Partition the parameters of ``stack`` by saved step count and adaptive rank, which a stack must share."""
+    """Split same-shaped parameters into subsets that can be batched: with equal saved step count and factor rank."""
     fields = describe_fields(stack)
     parts = defaultdict[Hashable, dict[str, Tensor]](dict)
     is_opaque = any(field.kind == "opaque" for field in fields)
@@ -43,14 +43,14 @@ def partition_by_state(
 
 
 def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups: ProcessGroups | None) -> None:
-    """Replace the initial state of a stack by its parameters' entries in ``saved``, if they have any.
+    """Replace the initial optimizer state of a new parameter stack by its parameters' states in ``saved``, if any.
 
     Args:
-        old: The stack from which the entries come, whose settings may differ. None if they must fit as they are.
+        old: The stack that produced ``saved``, whose hyperparameters may differ. None if ``saved`` must fit as it is.
         groups: The process groups, or None if not all ranks make this call, so that it must not communicate.
 
     Raises:
-        InputError: If the entries do not fit and cannot be converted.
+        InputError: If the saved state does not fit and cannot be converted.
     """
     stack = new.stack
     if not any(saved.get(param) for param in stack.params.values()):
@@ -66,7 +66,7 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
 
 def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, keys: set[str]) -> None:
-    """Raise InputError unless the opaque fields ``keys``, which cannot be split, were saved for exactly this stack."""
+    """Raise InputError unless the optimizer state ``keys``, which cannot be split, is for exactly these parameters."""
     params = list(stack.params.values())
     is_intact = old is None or (
         list(old.stack.formats.items()) == list(stack.formats.items()) and all(param in saved for param in params)
@@ -81,7 +81,7 @@ def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, ke
 def _convert_entry(
     entry: dict[str, Any], initial: dict[str, Any], old: StateViews, new: StateViews, groups: ProcessGroups | None
 ) -> dict[str, Any]:
-    """Adapt one parameter's entry to new settings of its rule."""
+    """Adapt one parameter's optimizer state to changed hyperparameters, such as a new rank of the low-rank factors."""
     before = old.stack.assignment
     after = new.stack.assignment
     entry = dict(entry)

@@ -1,4 +1,4 @@
-"""A stack's entries in ``optimizer.state``, and detection of a script's edits to them."""
+"""Per-parameter views of batched optimizer state in ``optimizer.state``, and detection of a script's edits to them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 
 
 class StateViews:
-    """A stack's state as per-parameter views in ``optimizer.state``, whose in-place edits reach the stack directly.
+    """Exposes the batched optimizer state of same-shaped parameters as per-parameter views in ``optimizer.state``.
 
     Args:
-        stack: A newly initialized stack.
-        extras: The initial state of each parameter's codecs and compressor, which its entry also holds.
+        stack: The parameters, with newly initialized state. In-place edits of the views change that state.
+        extras: The initial state of each parameter's codecs and compressor, to be stored beside the views.
 
     Attributes:
         shapes: The initial shape of each tensor field for one parameter, or None if the settings disable the field.
@@ -44,7 +44,7 @@ class StateViews:
         self._is_nested = any(isinstance(x, dict | list) for entry in extras.values() for x in entry.values())
 
     def copy_extras(self, param: Tensor) -> dict[str, Any]:
-        """Return the initial extras of a parameter. They are available until the first step."""
+        """Return a copy of a parameter's initial codec and gradient compressor state. Valid until the first step."""
         assert self._initial is not None
         extras = {key: self._initial[param][key] for key in self._extra_keys.get(param, ())}
         return cast("dict[str, Any]", tree_map_only(Tensor, Tensor.clone, extras))
@@ -54,7 +54,7 @@ class StateViews:
         return {**vars(self), "_published": {}, "_scalars": []}
 
     def publish(self, state: State, *, stepped: bool = False) -> None:
-        """Write the entries to ``state``, and keep any other keys that the script has stored there."""
+        """Write each parameter's views of the batched optimizer state to ``state``, keeping the script's own keys."""
         entries = split_state(self.stack)
         self._scalars = []
         for field in describe_fields(self.stack):
@@ -73,11 +73,11 @@ class StateViews:
             self._initial = None
 
     def strip_fields(self, entry: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the part of a parameter's entry that is not the rule's state."""
+        """Return a parameter's dict from ``optimizer.state`` without the update rule's own fields, such as moments."""
         return {key: x for key, x in entry.items() if str(key).partition("@")[0] not in self.shapes}
 
     def is_edited(self, state: State) -> bool:
-        """Return whether ``state`` has changed since :meth:`publish` in a way that has not reached the stack."""
+        """Return whether the script has added, removed or replaced values in ``state``, or changed a step count."""
         for param, published in self._published.items():
             entry = state.get(param)
             if not isinstance(entry, dict) or entry.keys() != published.keys():

@@ -1,4 +1,4 @@
-"""The requests of an optimizer step: averaging the gradients over replicas, and updating the stacks."""
+"""An optimizer step as coroutines that average the gradients over replicas and then update the parameters."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ Gradients = Mapping[Tensor, Tensor]
 
 
 class StepProgram(NamedTuple):
-    """The optimizer step of a set of stacks. Its methods take the padded gradient shard of each parameter.
+    """One optimizer step for some stacks of same-shaped parameters, from this rank's zero-padded gradient shards.
 
     Attributes:
-        updates: The update of each of ``targets``, which running the step computes.
+        updates: The update of each stack in ``targets``, which running the step computes.
         encoding: The codecs and compressors, whose state the step advances.
     """
 
@@ -35,7 +35,7 @@ class StepProgram(NamedTuple):
     factor_dtype: torch.dtype | None
 
     def run_in_turn(self, grads: Gradients, groups: AxisGroups, clipping: Clipping | None) -> None:
-        """Average the gradients first, and then update all stacks. Only ``clipping`` modifies gradients."""
+        """Average the gradients over replicas, and then update the parameters. Only ``clipping`` modifies ``grads``."""
         stacks = [target.stack for target in self.targets]
         if clipping is not None and clipping.is_per_replica:
             run_program(self._encode(clipping.apply(stacks, grads)), groups)
@@ -46,22 +46,22 @@ class StepProgram(NamedTuple):
         run_program(self._encode(program), groups, self.factor_dtype)
 
     def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
-        """Return the gradient shards, averaged over replicas unless their rule synchronizes the replicas itself."""
+        """Return the gradient shards averaged over replicas, except those whose optimizer synchronizes them itself."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
     def commit(self) -> None:
-        """Write the results of a step that has started early."""
+        """Write the results of a step that began during the backward pass to the parameters and the optimizer state."""
         for update in self.updates:
             update.commit()
 
     def settle(self, surprises: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
-        """Correct and commit the updates that have guessed a branch, given the result of :func:`read_surprises`."""
+        """Apply the updates that guessed a branch to avoid a GPU sync, after correcting those that guessed wrong."""
         if programs := [update.settle(surprises[update]) for update in self.updates if update in surprises]:
             run_program(self._encode(together(*programs)), groups, self.factor_dtype)
 
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
-        """Return a run that sends gradients and factors together, so that only dependent messages wait."""
+        """Return the optimizer step, not yet run, set up to send gradients and low-rank factors concurrently."""
 
         async def average_and_update() -> None:
             means = await self._average(grads)
@@ -96,7 +96,7 @@ class StepProgram(NamedTuple):
 
 
 def read_surprises(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
-    """Return, for each update with data-dependent branches, whether any was unusual. This syncs the device once."""
+    """Return whether each update that guessed a data-dependent branch met the unusual outcome, with one GPU sync."""
     updates = [update for program in programs for update in program.updates if update.surprises]
     if not updates:
         return {}

@@ -1,4 +1,4 @@
-"""The settings that affect a scenario's updates or bytes, but that ``build_optimizer`` cannot apply in a script."""
+"""Settings of a simulated run (scenario) that affect its updates or bytes, but that a real optimizer cannot apply."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ UNCARRIED = {
 
 
 def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[str]:
-    """Return ``KEY=VALUE: reason`` for each setting that ``optimizer`` does not apply as ``scenario`` does."""
+    """Return ``KEY=VALUE: reason`` for each setting of a simulated run that the real ``optimizer`` does not apply."""
     settings = flatten_config(scenario.to_dict())
     plain = flatten_config(Scenario(workload=scenario.workload, optimizer={"name": "sgd", "lr": 1}).to_dict())
     notes = []
@@ -52,7 +52,7 @@ def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase) ->
 
 
 def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[tuple[str, Any, str]]:
-    """Return (key, value, reason) for each setting that the script's model or mesh, or another setting, overrides."""
+    """Return (key, value, reason) for each simulated setting that the real model, mesh or another setting overrides."""
     found: list[tuple[str, Any, str]] = []
     mesh = Origin.from_stacks(optimizer._cache.stacks)
     names = optimizer._builder.names

@@ -25,7 +25,7 @@ from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
 
 
 class WrapperControl:
-    """Finds the wrappers that span the replicas of ``groups``, and suspends their all-reduce.
+    """Finds the DDP and HSDP wrappers over an optimizer's replicas, and suspends their gradient all-reduce.
 
     Args:
         params: The optimizer's parameters, which may change later.
@@ -48,11 +48,11 @@ class WrapperControl:
 
     @property
     def has_wrapper(self) -> bool:
-        """Whether the model is known to be wrapped, so that there is nothing to search for."""
+        """Whether the model is known to be wrapped by DDP or FSDP2, so that no search for a wrapper is needed."""
         return self._groups.ddp is not None or any(isinstance(param, DTensor) for param in self._params)
 
     def locate(self) -> None:
-        """Find the replicas and the HSDP mesh. Both change if a trainer shards the model after optimizer creation."""
+        """Find the replicas' process group and the HSDP parameters, which change if the model is sharded later on."""
         groups = self._groups
         if self._model is not None and (model := self._model()) is not None and groups.ddp is None:
             groups.replace_replicas(find_replica_group(model))
@@ -61,7 +61,7 @@ class WrapperControl:
         groups.hybrid_params = frozenset(param for unit in self._hybrid for param in list_wrapped_parameters(unit))
 
     def check_parameters(self) -> None:
-        """Raise InputError if a wrapper has trainable parameters that are not in the optimizer."""
+        """Raise InputError if the DDP or HSDP module has trainable parameters that are not in the optimizer."""
         named = (pair for module in self._list_modules() for pair in module.named_parameters())
         hybrid = self._groups.hybrid_params
         require_parameters((pair for pair in named if pair[1] in hybrid), self._params, "an HSDP module")
@@ -69,7 +69,7 @@ class WrapperControl:
             require_parameters(self._groups.ddp.module.named_parameters(), self._params, "a DDP module")
 
     def take_over(self) -> bool:
-        """Suspend the all-reduce of every known wrapper, and return whether any has averaged gradients so far.
+        """Suspend the gradient all-reduce of the known DDP and HSDP wrappers; return whether any was still active.
 
         Raises:
             RuntimeError: If the DDP module that was given has a communication hook of its own.
@@ -79,7 +79,7 @@ class WrapperControl:
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
-        """Suspend the all-reduce of wrappers in a module that is about to run; return whether the search can pause."""
+        """Suspend the all-reduce of any DDP in ``module`` before it runs; return whether to stop inspecting modules."""
         if not any(param in self._params for param in module.parameters()):
             return False
         self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))

@@ -43,17 +43,18 @@ _NEW_WRAPPERS: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDiction
 
 
 def start_search(params: Collection[Tensor], inspect: Callable[[nn.Module], bool]) -> None:
-    """Pass each module that is called to ``inspect`` until it returns True, and again after DDP wraps any module.
+    """Look for DDP wrappers with a global forward pre-hook that calls ``inspect(module)`` until that returns True.
 
     Args:
-        params: The optimizer's parameters, which may still change. The first step on any of them ends the search.
+        params: The optimizer's parameters, which may still change. The search resumes whenever a DDP module is created,
+            and ends with the first step on any of them.
     """
     _SEARCHES.append(_Search(params, inspect))
     _SEARCHES[-1].resume()
 
 
 def end_searches(params: Set[Tensor]) -> None:
-    """End the searches of all optimizers that have any of ``params``."""
+    """Remove the global forward hooks that look for a DDP wrapper, for all optimizers that have any of ``params``."""
     for search in [one for one in _SEARCHES if not params.isdisjoint(one.params)]:
         search.pause()
         _SEARCHES.remove(search)

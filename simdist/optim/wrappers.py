@@ -32,15 +32,15 @@ def find_calling_scaler() -> GradScaler | None:
 
 
 def accepts_flat_params(rule: Rule) -> bool:
-    """Return whether the rule gives the same update for any flat slice of a parameter."""
+    """Return whether the optimizer rule gives the same update on any flat slice of a parameter, as AdamW does."""
     return rule.supports_shard_dim((1,), 0)
 
 
 def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Collection[Tensor]) -> None:
-    """Raise InputError if FSDP1 hides matrices that the rule would treat differently from vectors.
+    """Raise InputError if FSDP1 has flattened matrices that the optimizer would treat differently from vectors.
 
     Args:
-        unassigned: The parameters that lose the matrices' rule or weight decay if they are mistaken for vectors.
+        unassigned: The parameters that would get the wrong optimizer or weight decay if they are mistaken for vectors.
     """
     managed = [param for param in names if getattr(param, "_fsdp_flattened", False)]
     # Without sharding, use_orig_params keeps the shapes.
