@@ -37,16 +37,16 @@ def is_built_in(component: object) -> bool:
 
 
 def declares(component: object, flag: str) -> bool:
-    """Return whether the class attribute ``flag`` is true. A user's subclass must set it itself, not inherit it."""
+    """Return whether ``component``'s attribute ``flag`` is true. A non-simdist class must set it, not inherit it."""
     return bool(getattr(component, flag)) and (flag in vars(type(component)) or is_built_in(component))
 
 
 class Settings(BaseModel):
-    """A frozen settings object that rejects unknown keys, NaN and infinity with an ``InputError``.
+    """Base of all configuration: a frozen pydantic model. Unknown keys, NaN and infinity raise ``InputError``.
 
     Attributes:
         former: removed keys, each with the error message to show when it is used. A removed key whose value is null in
-            a saved scenario is ignored.
+            a saved configuration is ignored.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
@@ -71,12 +71,12 @@ class Settings(BaseModel):
         __init__.__pydantic_base_init__ = True
 
     def as_text(self) -> str | None:
-        """Return the single-string form used in scenario files, or None to serialize the fields as a mapping."""
+        """Return these settings as one string for a configuration file, or None to save them as a mapping."""
         return None
 
 
 def describe_first_error(error: ValidationError, settings: type[Settings]) -> str:
-    """Describe the first validation error of a named component's settings in one sentence."""
+    """Return a one-line message for the first problem that pydantic found in the fields of the class ``settings``."""
     problem = error.errors()[0]
     key = ".".join(map(str, problem["loc"]))
     if problem["type"] == "extra_forbidden":

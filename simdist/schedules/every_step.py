@@ -33,7 +33,7 @@ class EveryStep(Schedule):
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 
     def kind(self, step: int) -> None:
-        """Return the same key (None) for every step, telling dry runs that all steps issue the same operations."""
+        """Return None for every step: equal values tell a dry run that the steps issue the same operations."""
 
     def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:
         return reshard_worker_states(old, new, saved, initial, note)
@@ -43,7 +43,7 @@ class EveryStep(Schedule):
 
 
 class EveryStepProgram(ReplicaProgram):
-    """The synchronous worker program: a single :class:`Replica` that spans the whole mesh."""
+    """The training loop of each emulated rank in synchronous training, which updates the model in every step."""
 
     def ends_with_update(self, step: int) -> bool:
         return True

@@ -24,7 +24,7 @@ class StepTimes:
         compute_seconds: compute time, averaged over workers.
         exposed_comm_seconds: the rest of the step, spent waiting for the network or for other workers.
         hidden_comm_seconds: compute time that overlapped with communication, averaged over workers.
-        timing: detailed times, relative to ``start``.
+        timing: the times of each task on each worker, relative to ``start``.
     """
 
     start: float
@@ -74,7 +74,7 @@ class LockstepClock:
         return {**state, "in_flight": [list(one.start) for one in self._in_flight]} if self._in_flight else state
 
     def change_mesh(self, simulator: StepSimulator) -> None:
-        """Time the following steps with ``simulator``, whose workers start together with no transfer in flight."""
+        """Time later steps with ``simulator``, for a new set of workers that start together with nothing in flight."""
         self._simulator = simulator
         self._start = self._now
         self._lag = None
@@ -87,7 +87,7 @@ class LockstepClock:
         return self._start + timing.duration
 
     def advance(self, ops: StepOps) -> StepTimes:
-        """Simulate the next step and advance the clock to its end."""
+        """Simulate the next training step, made of ``ops``, move the clock to its end, and return its times."""
         self._number += 1
         if self._steady is not None and self._steady[0] is ops:
             timing = self._steady[1]
@@ -108,7 +108,7 @@ class LockstepClock:
 
 
 def collective_times(ops: StepOps, times: StepTimes) -> Iterator[tuple[float, float]]:
-    """Yield the absolute (start, end) of every ledger row of a step, in order."""
+    """Yield each collective's (start, end) in seconds since the run began; per process group if their sizes differ."""
     for number, (wave, items) in enumerate(zip(ops, times.timing.waves, strict=True)):
         for item, (op, interval) in enumerate(zip(wave, items, strict=True)):
             if isinstance(op, CollectiveOp):

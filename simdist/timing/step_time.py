@@ -78,7 +78,7 @@ class StepTiming:
 
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
-        """Each operation's earliest start and latest end over all workers, nested like the step's waves."""
+        """Each operation's (earliest start, latest end) over all workers, in tuples of operations issued together."""
         return self._find_op_times()
 
     @property
@@ -152,7 +152,7 @@ class StepSimulator:
 
     Args:
         network: routes and links between the workers.
-        mesh: the sizes (replicas, shards, ...), in the order of the arguments of :class:`MeshShape`.
+        mesh: the sizes of the device mesh: (replicas, shards), optionally followed by stages, tensor and experts.
         collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         overlap: policy for overlapping communication with computation.
@@ -210,7 +210,7 @@ class StepSimulator:
         clock: float = 0.0,
         in_flight: tuple[InFlight, ...] = (),
     ) -> StepTiming:
-        """Simulate a step and return its times.
+        """Simulate the computation and collectives of one training step, and return when each starts and ends.
 
         Args:
             lag: each worker's start delay in seconds (zero or more).
@@ -340,7 +340,7 @@ class StepSimulator:
 def summarize_times(
     graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
-    """Build the :class:`StepTiming` of a step from the times of its tasks.
+    """Return a step's duration, compute time and overlapped time, given each task's start and end on each worker.
 
     Args:
         kernels: each worker's compute seconds in the kernels of collectives.

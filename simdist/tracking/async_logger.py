@@ -24,7 +24,7 @@ FailureCallback = Callable[[str, str], None]
 
 
 class AsyncLogger:
-    """A context manager that logs one run to trackers in the background and flushes them on exit.
+    """A context manager that sends a run's metrics to experiment trackers from a thread, and flushes them on exit.
 
     Args:
         chosen: tracker classes by name. If empty, nothing is logged.
@@ -43,7 +43,7 @@ class AsyncLogger:
         self._thread = Thread(target=self._work, name="simdist-tracking", daemon=True)
 
     def log_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Queue the rows that have not been logged yet, given all rows of ``steps.parquet`` so far.
+        """Queue the new steps' metrics for the experiment trackers, given one row of metrics for every step so far.
 
         A run resumed from a checkpoint also passes its earlier steps, and may repeat some with identical values.
         """
@@ -58,7 +58,7 @@ class AsyncLogger:
         self._logged_rows = len(rows)
 
     def end(self, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> None:
-        """Queue the remaining rows and the run's summary. A run without any steps is not logged."""
+        """Queue the unsent per-step metrics in ``rows`` and then ``summary`` for the trackers, if the run had steps."""
         self.log_rows(rows)
         if self._logged_rows:
             self._jobs.put(lambda tracker: tracker.end(redact_data(summary)))

@@ -120,7 +120,7 @@ class ByteGPT(Workload):
         return ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)
 
     def block_specs(self, index: int) -> tuple[ParamSpec, ...]:
-        """Return the name, shape and optimizer role of the parameters of block ``index``, in forward order."""
+        """Return the name, shape and kind (matrix or vector) of each parameter of transformer block ``index``."""
         d = self.width
         h = self.hidden_size
         shapes: dict[str, tuple[int, ...]] = {"norm1": (d,)}
@@ -134,7 +134,7 @@ class ByteGPT(Workload):
         )
 
     def root_specs(self) -> tuple[ParamSpec, ...]:
-        """Return the name, shape and optimizer role of the embedding, the final norm and the output head."""
+        """Return the name, shape and kind of the parameters outside the blocks: embedding, final norm and head."""
         return (
             ParamSpec("embed", (VOCABULARY, self.width), "embedding"),
             ParamSpec("norm", (self.width,), "vector"),
@@ -143,7 +143,7 @@ class ByteGPT(Workload):
 
 
 class ByteGPTTask(BaseDecoderTask):
-    """The ``byte_gpt`` model with its corpus loaded. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
+    """A byte-level transformer with its training text loaded. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
 
     unit = "bytes"
     _counting_device = None

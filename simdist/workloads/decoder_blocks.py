@@ -56,7 +56,7 @@ def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
 
 
 def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
-    """Apply LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
+    """Apply the norm layer ``name`` to ``x``: LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
     gain = params[f"{name}.weight"]
     bias = params.get(f"{name}.bias")
     if (metric := params.get(f"{name}.weight{METRIC_SUFFIX}")) is not None:
@@ -105,7 +105,7 @@ def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 
 def _attend_heads(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    """Run the fused kernel on tensors of shape ``[batch, heads, context, head_dim]``."""
+    """Run fused causal attention, also under ``vmap``, on tensors of shape ``[batch, heads, context, head_dim]``."""
     if any(map(torch._C._functorch.is_batchedtensor, (q, k, v))):
         attended: Tensor = _FoldedAttention.apply(q, k, v)  # type: ignore[no-untyped-call]
         return attended

@@ -24,7 +24,7 @@ META = torch.device("meta")
 
 
 class BaseDecoderTask(Task):
-    """An embedding, identical blocks and an output head. A batch is ``(tokens,)``, int64 [batch, context + 1].
+    """Base of decoder-only language models with their data. A batch is ``(tokens,)``, int64 [batch, context + 1].
 
     Args:
         root: The parameters of the embedding, the final norm and the head. If there is no head, the first embedding is
@@ -67,18 +67,18 @@ class BaseDecoderTask(Task):
 
     @abstractmethod
     def _embed(self, params: Params, tokens: Tensor) -> Tensor:
-        """Return the residual stream before the first block."""
+        """Embed ``tokens``, and return the hidden states that enter the first transformer block."""
 
     @abstractmethod
     def _apply_block(self, tables: PositionTables, params: Params, x: Tensor) -> Tensor:
-        """Run one block on the residual stream ``x``. The names in ``params`` lack the block's prefix."""
+        """Run a transformer block on the hidden states ``x``. The names in ``params`` lack ``blocks.<index>.``."""
 
     @abstractmethod
     def _read_out(self, params: Params, x: Tensor) -> Tensor:
-        """Return logits [batch, context, vocabulary]."""
+        """Apply the final norm and the output head to ``x``, and return logits [batch, context, vocabulary]."""
 
     def _attach_text(self, text: WindowSampler, validation_batches: int, repeat: bool) -> None:
-        """Set the corpus. Without one, only cost estimates (``simdist plan``) are possible."""
+        """Take training and validation batches from ``text``. Without this call, only costs can be estimated."""
         self._text = text
         self.data_hash = text.sha256
         self.notes = text.notes
@@ -129,7 +129,7 @@ class BaseDecoderTask(Task):
         return (head.unit("root", root), *(block.unit(f"blocks.{i}", specs) for i, specs in enumerate(blocks)))
 
     def _mask_attention(self, block: PassCost) -> PassCost:
-        """Return a block's cost with the masked attention scores excluded from the executed FLOPs."""
+        """Return a transformer block's FLOP counts, not counting causally masked attention scores as executed."""
         assert block.operators is not None
         keys = min(self._window or self._context, self._context)
         share = count_attended_keys(self._context, keys) / keys

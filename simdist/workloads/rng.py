@@ -27,7 +27,7 @@ GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, 
 
 @dataclass
 class RngUsage:
-    """Result of :func:`seed_global_rngs`. With ``watched=True``, ``used`` tells on exit whether numbers were drawn."""
+    """A flag that tells, after a ``with seed_global_rngs(..., watched=True)`` block, if it drew random numbers."""
 
     used: bool = False
 
@@ -47,7 +47,7 @@ _NUMPY = np.random.MT19937()
 
 @contextmanager
 def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
-    """Seed the global RNGs from ``key`` and restore their states on exit.
+    """Seed the global RNGs of torch, NumPy and ``random`` from ``key``, and restore their states on exit.
 
     Args:
         key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, micro-batch).
@@ -79,7 +79,7 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
 
 @contextmanager
 def preserve_global_rngs() -> Iterator[None]:
-    """Restore the states of the global RNGs on exit, without seeding them."""
+    """Restore the states of the global RNGs of torch, NumPy and ``random`` on exit, without seeding them."""
     python = random.getstate()
     numpy = _random.get_state(legacy=False)
     try:
@@ -149,7 +149,7 @@ def _serialize_state(state: Any) -> str:
 
 
 def global_generators() -> list[Any]:
-    """Return the global RNGs that :func:`seed_global_rngs` seeds."""
+    """Return the global generators of torch (CPU and, if initialized, CUDA), NumPy and ``random``."""
     numpy: Any = np.random
     cuda = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
     return [torch.default_generator, numpy.mtrand._rand, vars(random)["_inst"], *cuda]

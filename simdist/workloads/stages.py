@@ -15,7 +15,7 @@ Tensors = tuple[Tensor, ...]
 
 
 class StagePass(NamedTuple):
-    """The result of a stage's forward pass over one micro-batch.
+    """The result of a pipeline stage's forward pass over one micro-batch.
 
     Attributes:
         outputs: The floating-point tensors that are sent to the next stage, detached. The last stage returns the loss.
@@ -30,12 +30,12 @@ class StagePass(NamedTuple):
 
 
 class Stage(ABC):
-    """A consecutive part of a model's forward pass. Running all stages in order gives the training loss.
+    """A pipeline stage: a consecutive part of a model's forward pass. Running all stages in order gives the loss.
 
     Attributes:
         params: Names of the parameters that the stage uses. Tied parameters are listed by several stages.
         buffers: Names of the stage's buffers, both those that training updates and the constant ones.
-        output_shapes: The shape of each output, for plans.
+        output_shapes: The shape of each output, for estimating traffic without running the model.
     """
 
     params: frozenset[str]
@@ -46,7 +46,7 @@ class Stage(ABC):
     def run(
         self, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch, trained: Collection[str]
     ) -> StagePass:
-        """Run the forward pass, without modifying the arguments. Equal arguments must give equal results.
+        """Run this pipeline stage's forward pass, deterministically and without modifying the arguments.
 
         Args:
             params: The stage's full parameters, in the compute dtype.
@@ -59,7 +59,7 @@ class Stage(ABC):
 def record_pass(
     forward: Callable[[Params, Tensors], Tensors], params: Params, inputs: Tensors, trained: Collection[str]
 ) -> StagePass:
-    """Run a function without side effects or buffers, and keep its autograd graph for the backward pass."""
+    """Run a pipeline stage's pure ``forward`` function, and return its outputs with a function that runs backward."""
     leaves = {name: x.detach().requires_grad_(name in trained) for name, x in params.items()}
     inputs = tuple(x.detach().requires_grad_() for x in inputs)
     outputs = forward(leaves, inputs)
@@ -97,7 +97,7 @@ def run_layers(layers: Sequence[Layer], params: Params, batch: Any, x: Tensor | 
 
 
 class LayerStage(Stage):
-    """A stage that consists of consecutive layers."""
+    """A pipeline stage that runs consecutive layers, each on the single output tensor of the previous one."""
 
     def __init__(self, layers: Sequence[Layer]) -> None:
         self.layers = tuple(layers)

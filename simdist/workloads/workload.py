@@ -57,7 +57,7 @@ class ParamSpec:
         reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
             not change.
         always: False if some batches produce no gradient for the parameter.
-        _placement: How ``mesh.tensor`` and ``mesh.experts`` divide the parameter. ``shape`` is then that of one part.
+        _placement: How tensor and expert parallelism divide the parameter. ``shape`` is then that of one part.
     """
 
     name: str
@@ -94,8 +94,8 @@ class Unit:
             frozen.
         again: Fractions of the forward FLOPs that activation checkpointing recomputes.
         gradients: When the gradients of the trained parameters become ready. Empty if unknown.
-        _operators: The operators of the forward and the backward pass, by kind. None if they are unknown or the unit is
-            not called exactly once.
+        _operators: Totals over the matmul and attention kernels of the forward and the backward pass. None if they are
+            unknown or the unit is not called exactly once.
     """
 
     name: str
@@ -111,7 +111,7 @@ class Unit:
 
     @property
     def operators(self) -> tuple[PassOperators | None, PassOperators | None]:
-        """The operators of the forward and the backward pass."""
+        """FLOP, element and call totals of the matmul and attention kernels in (forward, backward); None if unknown."""
         return self._operators
 
 
@@ -137,7 +137,7 @@ class Footprint(NamedTuple):
 
 
 class Task(LegacyTask, ABC):
-    """A workload (model, data and loss) with its data loaded, on one device and in one dtype.
+    """A model, its loaded data and its loss, as functions of a dict of parameters on one device and in one dtype.
 
     Attributes:
         units: The FSDP units in forward order, root first. Every parameter belongs to exactly one.
@@ -157,8 +157,8 @@ class Task(LegacyTask, ABC):
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
         notes: Messages shown to the user before the run, such as skipped files and assumptions.
-        data_shards: The disjoint shards of ``workload.partition``, or None if all workers sample from all the data or
-            the task is only planned. Schedules use :meth:`shard_sizes` and :meth:`shard_batch`.
+        data_shards: The disjoint parts of the training data, or None if all workers sample from all the data or no data
+            is loaded. Training loops use :meth:`shard_sizes` and :meth:`shard_batch`.
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
             mean of :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
@@ -166,7 +166,8 @@ class Task(LegacyTask, ABC):
             update the state in place, so that the old state can still be saved.
         scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
-        differs_from_plan: Whether batch shapes are known to differ from those that ``simdist plan`` assumes.
+        differs_from_plan: Whether batch shapes are known to differ from those that cost estimates (``simdist plan``)
+            assume.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
         expert_split: Like ``tensor_split``, for expert parallelism.
@@ -216,15 +217,15 @@ class Task(LegacyTask, ABC):
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return the batch for ``slot`` in ``step``. Tensor shapes may vary only with :attr:`scale_costs`.
+        """Return micro-batch number ``slot`` of training step ``step``.
 
-        A slot is a worker or, with gradient accumulation, one micro-batch of a worker (see
-        :class:`simdist.program.objective.RngKey`). Examples depend only on their position in the step's global batch:
+        A slot is a worker or, with gradient accumulation, one micro-batch of a worker. Tensor shapes may vary between
+        batches only if :attr:`scale_costs` is set. Examples depend only on their position in the step's global batch:
         slot 1 with batch size 4 gets examples 4 to 7, the same as slots 2 and 3 with batch size 2.
         """
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
-        """Divide the training data into ``count`` shards. Workloads with a ``partition`` field override this.
+        """Divide the training data into ``count`` disjoint shards as ``partition`` says. The default always raises.
 
         Raises:
             InputError: If the data cannot be divided in this way.
@@ -234,19 +235,20 @@ class Task(LegacyTask, ABC):
     def shard_sizes(self, default_count: int) -> tuple[int, ...]:
         """Return the number of examples in each data shard.
 
-        Without a partition there are ``default_count`` shards, each of which is all the data (1 example if unknown).
+        If the training data is not divided, there are ``default_count`` shards, each of which is all the data (1
+        example if unknown).
         """
         return (self.examples or 1,) * default_count if self.data_shards is None else self.data_shards.sizes
 
     def shard_batch(self, data_shard: int, slot: int, step: int) -> Any:
-        """Return the batch for ``slot`` in ``step`` from one data shard, or from all the data without a partition.
+        """Return micro-batch ``slot`` of ``step`` from shard ``data_shard`` of the data, or from all if undivided.
 
         To train on a chosen shard, pass ``data_shard`` to ``Replica.train`` or ``Job.objective``, which call this.
         """
         return self.batch(slot, step) if self.data_shards is None else self.data_shards.sample(data_shard, slot, step)
 
     def worker_batch(self, slot: int, slots_per_worker: int, step: int, data_shard: int | None = None) -> Any:
-        """Return the batch for ``slot`` in ``step`` from ``data_shard``, by default from its worker's own data."""
+        """Return micro-batch ``slot`` of ``step`` from shard ``data_shard``, by default from its worker's own data."""
         if data_shard is not None:
             return self.shard_batch(data_shard, slot, step)
         if self.data_shards is None:
@@ -268,7 +270,7 @@ class Task(LegacyTask, ABC):
 
     @property
     def differentiate(self) -> ForwardBackwardFn | None:
-        """A custom forward-backward function, or None to use autograd on :meth:`forward`."""
+        """A function that computes a micro-batch's loss and gradients itself, or None to use autograd."""
         return None
 
     def differentiate_with_graph(self, loss: Tensor, params: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -282,9 +284,10 @@ class Task(LegacyTask, ABC):
         return self.judge(params, buffers, batch)
 
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
-        """Return a faster equivalent of ``torch.func.vmap`` over :meth:`loss`, or None if there is none.
+        """Return a function that computes many workers' losses at once, faster than ``vmap``, or None if none exists.
 
-        Engines that stack workers use it for gradients and validation, provided that ``vectorises`` is set.
+        Its inputs have a leading dimension for the workers. It is used for gradients and validation if ``vectorises``
+        is set.
 
         Args:
             dtype: The dtype of the parameters in the forward pass, or None for the run's.
@@ -292,18 +295,22 @@ class Task(LegacyTask, ABC):
         return None
 
     def list_layers(self) -> Sequence[Layer] | None:
-        """Return :meth:`loss` as a chain of layers, one per forward segment, or None if it has no such form."""
+        """Return the model and loss as a chain of layers that pass on one tensor, or None if they have no such form.
+
+        There must be one layer per forward segment: an entry of :attr:`stretches`, or by default an FSDP unit.
+        """
         return None
 
     def describe_residual_stream(self) -> ResidualStream | None:
-        """Return how the layers of :meth:`list_layers` use a decoder's residual stream, or None for other models."""
+        """Return which parameters read, write or normalize a decoder's residual stream, or None for other models."""
         return None
 
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
-        """Split the model into pipeline stages, by default with :meth:`list_layers`.
+        """Split the model into pipeline stages, by default by cutting the chain of layers from :meth:`list_layers`.
 
         Args:
-            starts: For each stage after the first, the index of its first forward segment, which begins an FSDP unit.
+            starts: For each stage after the first, the index of its first layer (forward segment), which begins an FSDP
+                unit.
 
         Raises:
             InputError: If the model cannot be split there.
@@ -319,7 +326,7 @@ class Task(LegacyTask, ABC):
         return [LayerStage(layers[first:end]) for first, end in zip((0, *starts), (*starts, None), strict=True)]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        """Return the activation memory of each segment of the forward pass (:attr:`stretches`), or None if unknown.
+        """Return the activation memory of each part of the forward pass (:attr:`stretches`), or None if unknown.
 
         Args:
             dtype: The dtype of the forward and backward passes.
@@ -340,7 +347,7 @@ class Task(LegacyTask, ABC):
         return self.loss(params, batch)
 
     def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
-        """Return the sum and the count of each of :attr:`metrics` over some validation batches."""
+        """Return the (sum, count) of each validation metric over ``batches``, by name; by default only the loss."""
         return {"loss": (sum(float(self.judge(params, buffers, batch)) for batch in batches), len(batches))}
 
     def measure_norm_statistics(
@@ -353,12 +360,12 @@ class Task(LegacyTask, ABC):
         """Return a trained model under its own names and shapes, as ``nn.Module.state_dict`` does.
 
         Args:
-            values: All parameters in the form of :meth:`initial`, and the :meth:`buffers`.
+            values: All unsharded parameters and buffers, named as by :meth:`initial` and :meth:`buffers`.
         """
         return values
 
     def save_config(self, folder: Path) -> None:
-        """Write the other files needed to load the latest :meth:`state_dict`, such as a tokenizer or an adapter."""
+        """Write to ``folder`` what loading the model needs besides its state dict, such as a tokenizer or adapter."""
 
 
 class Size(NamedTuple):
@@ -395,7 +402,7 @@ class Workload(Settings, ABC):
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return the number of activation elements in :meth:`size` that a GPU's fused kernels do not store."""
+        """Return how many activation elements in the model's size estimate a GPU's fused kernels do not store."""
         return 0
 
     def size(self) -> Size:

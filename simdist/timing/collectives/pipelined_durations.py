@@ -25,7 +25,7 @@ from simdist.timing.collectives.route_sets import Index
 
 
 def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-    """Return the rounds of messages used to time a collective; a fully pipelined one is a single round."""
+    """Return a collective's messages as (messages, repeats) rounds; a fully pipelined algorithm has one round."""
     stream = plan.stream(op, payload_bytes, members, root) if members > 1 else None
     if stream is None:
         return plan.rounds(op, payload_bytes, members, root)
@@ -85,7 +85,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return the loads on ``network``, which must have the same routes but may have different link capacities."""
+        """Return this collective's link loads on ``network``, which has the same routes but may have other rates."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -94,13 +94,13 @@ class StreamLoads:
 
     @property
     def edge_latencies(self) -> Floats:
-        """The latency of each connection in seconds; shape [groups, edges]."""
+        """The latency in seconds of each rank-to-rank connection in each process group; shape [groups, edges]."""
         latencies: Floats = self._latency[:, self._pair_of_edge]
         return latencies
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
-        """The first process group of each class with equal loads and latencies, and the class index of each group."""
+        """One process group for each distinct set of link loads and latencies, and the index of each group's set."""
         rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
         firsts: dict[bytes, int] = {}
         first, kind = np.unique(

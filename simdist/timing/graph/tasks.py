@@ -38,10 +38,10 @@ class GraphTask:
 
     Attributes:
         ops: a single operation; or fused collectives with equal (axis, op, root), whose payloads add up and whose
-            latency is paid once (as in NCCL group calls and DDP buckets); or all encode or all decode operations of a
-            wave (a set of operations issued together).
-        places: (wave index, index within the wave) of each operation in the step; empty for encoding and decoding.
-            Tasks that share a position each run a part of that operation, and ``ops`` holds the parts.
+            latency is paid once (as in NCCL group calls and DDP buckets); or all encode or all decode operations of the
+            messages that are issued together.
+        places: (i, j) for each operation, which is ``step[i][j]`` in the recorded step; empty for encoding and
+            decoding. Tasks that share a position each run a part of that operation, and ``ops`` holds the parts.
         stream: name of the stream; tasks on one stream run sequentially, in graph order.
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
@@ -82,7 +82,7 @@ class GraphTask:
             derived.update(collective=None, is_diagnostic=False, payload_bytes=0, computes=isinstance(op, ComputeOp))
 
     def select_worker(self, groups: MeshGroups, worker: int) -> GraphTask:
-        """Return the task with the sizes of ``worker``'s own process groups."""
+        """Return this task with the payload sizes of the process groups that rank ``worker`` belongs to."""
         if not self.is_unequal:
             return self
         collectives = self.coded or cast("tuple[CollectiveOp, ...]", self.ops)
@@ -94,7 +94,7 @@ class GraphTask:
         return replace(self, ops=tuple(filter(None, coding)), coded=())
 
     def reschedule(self, after: Iterable[int], stream: str | None = None) -> GraphTask:
-        """Return a copy with other dependencies, and optionally on another stream."""
+        """Return a copy of this task that waits for the tasks with indices ``after``, optionally on another stream."""
         # Plans copy every task several times, and ``dataclasses.replace`` is several times slower than this.
         other = object.__new__(GraphTask)
         vars(other).update(vars(self), after=tuple(after), stream=stream or self.stream)
@@ -108,7 +108,7 @@ class GraphTask:
 
 @dataclass(frozen=True, eq=False)
 class StepGraph:
-    """The tasks of one worker's step, in topological order."""
+    """One worker's training step as a graph of compute and communication tasks, in topological order."""
 
     step: StepOps
     tasks: tuple[GraphTask, ...]
@@ -126,22 +126,22 @@ class StepGraph:
 
     @cached_property
     def computes(self) -> npt.NDArray[np.bool_]:
-        """The mask of the compute tasks."""
+        """A boolean mask over the step's tasks, true for those that compute; shape [tasks]."""
         return np.array([task.computes for task in self.tasks], dtype=bool)
 
     @cached_property
     def is_unequal(self) -> bool:
-        """Whether the size of any task differs between process groups."""
+        """Whether any of the step's collectives has payload sizes that differ between process groups."""
         return any(task.is_unequal for task in self.tasks)
 
     @cached_property
     def communicates(self) -> npt.NDArray[np.bool_]:
-        """The mask of the collectives, without diagnostics."""
+        """A boolean mask over the step's tasks, true for collectives other than those that only gather diagnostics."""
         return np.array([task.collective is not None and not task.is_diagnostic for task in self.tasks], dtype=bool)
 
     @cached_property
     def dependents(self) -> tuple[tuple[int, ...], ...]:
-        """The direct dependents of each task, in graph order."""
+        """For each task, the sorted indices of the tasks that directly wait for it."""
         dependents: list[list[int]] = [[] for _ in self.tasks]
         for number, earlier in enumerate(self.dependencies):
             for dependency in earlier:
@@ -169,7 +169,7 @@ class GraphBuilder:
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add tasks for all operations in ``step[i]`` for i in ``waves``, run concurrently; see :meth:`add_items`."""
+        """Add concurrent tasks for the operations ``step[i]``, i in ``waves``; return the indices of the last tasks."""
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
     def add_items(

@@ -30,7 +30,7 @@ class WindowSampler:
     Attributes:
         sha256: Hash of the corpus.
         examples: Number of distinct training windows.
-        notes: The corpus's messages for the user.
+        notes: Remarks for the user about how the corpus was loaded.
     """
 
     def __init__(self, corpus: Corpus, context: int, batch: int, seed: int, device: torch.device) -> None:
@@ -49,7 +49,7 @@ class WindowSampler:
         return self._read_windows(self._corpus.training, starts)
 
     def split_data(self, partition: Partition, count: int, to_batch: Callable[[Tensor], Any]) -> DataShards:
-        """Divide the training split into ``count`` shards. ``to_batch`` converts their windows to the task's batch."""
+        """Divide the training text into ``count`` disjoint shards. ``to_batch`` turns token windows into a batch."""
         from simdist.workloads.data.corpus_partition import split_corpus
 
         return split_corpus(
