@@ -128,7 +128,7 @@ def infer_precision(x: Tensor) -> Tensor:
 
 
 def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return whether ``dtype`` represents all entries of each matrix exactly, ``[..., 1, 1]``."""
+    """Return whether ``dtype`` represents all entries of each matrix exactly, as booleans ``[..., 1, 1]``."""
     return (x.to(dtype).to(x.dtype) == x).all(dim=(-2, -1), keepdim=True)
 
 

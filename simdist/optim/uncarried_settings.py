@@ -1,4 +1,4 @@
-"""Settings of a simulated run (scenario) that affect its updates or bytes, but that a real optimizer cannot apply."""
+"""Settings of a simulated run that change its updates or traffic, but that a training script's optimizer ignores."""
 
 from __future__ import annotations
 

@@ -206,7 +206,7 @@ class Scenario(Settings):
     def effective_accumulate_sync(self) -> str:
         """When accumulated gradients are reduced: after ``every`` micro-batch, or only after the ``last``.
 
-        ``shards`` reduce-scatters after each micro-batch, as ZeRO-2 requires, and averages over replicas once.
+        A third value, ``shards``, reduce-scatters after each micro-batch, as in ZeRO-2, and averages replicas once.
         """
         if self.accumulate_sync == "every":
             return "every"

@@ -47,8 +47,8 @@ class FactorExchangeSettings(Settings):
             one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null uses
             ``wire.factors``, which always applies between shards.
         factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later. This
-            needs no additional state. With a ``factor_codec``, each replica subtracts its own W from its residual,
-            regardless of this setting and of ``cleared``.
+            needs no additional state. With a ``factor_codec``, the low-rank part that each replica removes from its
+            residual is always built from its own factor W, not from the replicas' mean, whatever ``cleared`` says.
     """
 
     factor_codec: CodecName | None = None
