@@ -213,7 +213,8 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    assert simdist.load("sweep/seed=2").scenario.compute.software == ("unknown" if release in RELEASES[4:] else None)
+    software = "fused" if source == "sweep" else "unknown"  # a stored sweep keeps the former name of the default
+    assert simdist.load("sweep/seed=2").scenario.compute.software == (software if release in RELEASES[4:] else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]
