@@ -51,7 +51,7 @@ def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case
     stops = [*comparison.vary_target(choose_target_stops(comparison))]
     assert 15 < len(stops) <= MAX_GRID_STOPS + 4
     [shared] = {stop.data for stop in stops if stop is not comparison}
-    assert len(replace(stops[0], shown=comparison.shown[:1]).data.final_losses) == 1 < len(shared.final_losses)
+    assert replace(stops[0], shown=comparison.shown[:1]).data.shown == comparison.shown[:1] != shared.shown
     assert (np.diff([float(stop.target.text) for stop in stops]) > 0).all()
     fixed, winners = {*comparison.cautions} - {*comparison.target_cautions}, set()
     for stop, data in zip(stops, build_target_data(stops)["stops"], strict=True):
