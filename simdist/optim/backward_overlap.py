@@ -117,7 +117,7 @@ class BackwardOverlap:
         wait_for_issuing()
 
     def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
-        """Complete and apply the optimizer step that began during backward; return False if it must be computed anew.
+        """Complete and apply the optimizer step that began during backward; return False if it must be recomputed.
 
         Args:
             stacks: The stacks of same-shaped parameters that the step updates.

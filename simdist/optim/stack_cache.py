@@ -79,7 +79,7 @@ class StackCache:
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Adopt new momentum, betas or eps from ``groups``; return False instead if parameters must be stacked anew."""
+        """Adopt new momentum, betas or eps from ``groups``; return False instead if parameters must be restacked."""
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
         if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):

@@ -111,7 +111,8 @@ async def apply_update(
         await a._slices.exchange(tensor, x, "update")
     elif donation is not None:
         # Mark the state as overwritten beforehand, in case the update is interrupted.
-        used, donation.used = donation.used, True
+        used = donation.used
+        donation.used = True
         new_state = await a.rule.update_in_place(a.stack, x, grad, state, lr, worker)
         donation.used = used or new_state is not None
     if new_state is None:

@@ -120,7 +120,8 @@ def plot_loss_vs_time(comparison: Comparison) -> Figure:
     If the runs share no bandwidth, a single panel shows each run on its own network. The time axes are logarithmic if
     the slowest run takes more than four times as long as the fastest.
     """
-    kind, panels = comparison.target.kind, comparison.data.panel_networks
+    kind = comparison.target.kind
+    panels = comparison.data.panel_networks
     figure, all_axes = new_figure(3.5 if len(panels) > 1 else 3.9, len(panels))
     ends = [[steps["simulated_seconds"][-1] for steps in panel.values()] for panel in panels.values()]
     logarithmic = any(min(panel) > 0 and max(panel) > 4 * min(panel) for panel in ends)
@@ -151,7 +152,9 @@ def plot_loss_vs_time(comparison: Comparison) -> Figure:
 @with_style
 def plot_loss_in_time(comparison: Comparison) -> Figure:
     """Draw the best final loss against a time limit, with panels for the lowest, middle and highest bandwidth."""
-    kind, panels, methods = comparison.target.kind, comparison.data.panel_networks, comparison.budgeted
+    kind = comparison.target.kind
+    panels = comparison.data.panel_networks
+    methods = comparison.budgeted
     styles, opacity = assign_styles(comparison), band_opacity(len(methods))
     figure, all_axes = new_figure(3.7, len(panels))
     for axes, (title, tables) in zip(all_axes, panels.items(), strict=True):

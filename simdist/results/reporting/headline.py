@@ -153,7 +153,8 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
     if not leaders or verdict is None:
         return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
     who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
-    where, time = _describe_network(comparison.data.timed_networks[at][0]), _format_log_time(best)
+    where = _describe_network(comparison.data.timed_networks[at][0])
+    time = _format_log_time(best)
     if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
         time += f", a significant lead{' across sites' if comparison.one_site else ''}"
         time += "" if comparison.data.well_tuned else " for these settings"
@@ -169,7 +170,8 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
 
 def build_headline_table(comparison: Comparison) -> Table:
     """Return a row per plotted method: final loss, bytes per step, time to the target loss at up to 3 bandwidths."""
-    target, traffic = comparison.target, comparison.data.traffic
+    target = comparison.target
+    traffic = comparison.data.traffic
     header = ["method", "final loss", *(f"{kind} bytes" for kind in traffic)]
     rows: list[Row] = [
         [
@@ -235,7 +237,8 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
 
 def _describe_steps(comparison: Comparison) -> str:
     """State the shortest step time at the lowest and the highest bandwidth, and which methods have it."""
-    networks, by_leaders = [*comparison.data.step_seconds], dict[str, list[str]]()
+    networks = [*comparison.data.step_seconds]
+    by_leaders = dict[str, list[str]]()
     for place, at in {networks[0]: 0, networks[-1]: -1}.items():
         least = min(comparison.data.step_seconds[place].values())
         who = _name_methods(comparison, find_leaders(comparison, at))
@@ -252,7 +255,8 @@ def _describe_times(comparison: Comparison) -> str:
         return f"There is no target loss, because {target.rule}"
     if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
-    goal, networks = target.goal, [name for name, _ in comparison.data.timed_networks]
+    goal = target.goal
+    networks = [name for name, _ in comparison.data.timed_networks]
     logs, means, reaching = comparison.network_log_times, comparison.mean_log_times, comparison.reaching
     every_seed = " with every seed" if comparison.seeds > 1 else ""
     if not reaching:
@@ -287,7 +291,8 @@ def _format_log_time(log_seconds: float) -> str:
 
 
 def _describe_losses(comparison: Comparison) -> str:
-    verdict, loss = comparison.data.final_loss_verdict, f"final {comparison.final_kind} loss"
+    verdict = comparison.data.final_loss_verdict
+    loss = f"final {comparison.final_kind} loss"
     if verdict is None:
         return (
             "Training diverged" if any(run.diverged for run in comparison.shown_runs) else "No final loss was recorded"

@@ -19,7 +19,8 @@ from simdist.results.summary_tables.base import Cell, Table, mean_cell, seconds_
 
 def build_budget_table(comparison: Comparison) -> Table:
     """Tabulate the final loss and simulated time of each method at each budget; empty without budgets."""
-    kind, networks = comparison.target.kind, dict(comparison.data.timed_networks)
+    kind = comparison.target.kind
+    networks = dict(comparison.data.timed_networks)
     rows: list[list[Cell | str]] = []
     for method in comparison.budgeted:
         for runs in zip(*(run.budgets for run in method.runs), strict=True):

@@ -150,7 +150,8 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
 
 def method_table(comparison: Comparison) -> Table:
     """Return a table with a row for each plotted method: final losses, bytes, and times to the target loss."""
-    target, places = comparison.target, list(comparison.data.panel_networks)
+    target = comparison.target
+    places = list(comparison.data.panel_networks)
     tuned = any(len(method.settings) > 1 for method in comparison.shown)
     # if the target uses a different kind of loss than the final values, add a column for that kind
     curves = target.kind != comparison.final_kind

@@ -18,7 +18,8 @@ SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
 
 def run_table(comparison: Comparison) -> Table:
     """Return a table with one row per run; simulated times are given only for the runs drawn in figures."""
-    target, places = comparison.target, comparison.data.panel_networks
+    target = comparison.target
+    places = comparison.data.panel_networks
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",
               "slow-link bytes per step", "total bytes per step",
               "sent per worker and step", "sent in total", "computing per step, own network", "hidden traffic",

@@ -256,7 +256,7 @@ def test_redundant_muon_compute_does_not_count_as_utilization(tmp_path: Path) ->
         assert rate is None or (least is not None and rate > least)
     assert adamw.needed[0.75] is not None
     # held against itself it still needs less, which is why speeds stand beside that
-    assert all(muon.within[more] < adamw.within[more] for more in (0.5, 0.25))  # type: ignore[operator]
+    assert all(muon.within[more] < adamw.within[more] for more in (0.5, 0.25))
     *_, speeds = table.tables()
     assert speeds.header[-1] == "free network"
     assert [row[-1] for row in speeds.rows] == ["100%", f"{adamw.ideal_seconds / muon.ideal_seconds:.0%}"]
