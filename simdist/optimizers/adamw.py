@@ -108,7 +108,7 @@ class AdamWBase(Rule):
         return [(1 - beta**step).to(dtype) if step.ndim else 1 - beta**step for beta in self.betas]
 
     def _overwrite(self, stack: Stack, tensors: Sequence[Tensor], corrections: Sequence[Tensor], lr: float) -> None:
-        """Take an AdamW step in place, chunk by chunk, on ``tensors``: parameters, gradient (only read) and moments."""
+        """Take an AdamW step in place. ``tensors`` are the weights, gradient (read only), first and second moment."""
         beta1, beta2 = self.betas
         x = tensors[0]
         corrections = [one.expand_as(x) if one.ndim else one for one in corrections]
@@ -144,7 +144,7 @@ class AdamW(AdamWBase):
 
 
 class _PendingMoments(NamedTuple):
-    """An AdamW step that has not been applied yet. It needs no communication, so :meth:`apply` does all the work."""
+    """A deferred in-place AdamW step: the gradients and bias corrections with which ``apply`` updates the weights."""
 
     rule: AdamWBase
     stack: Stack

@@ -1,6 +1,4 @@
-"""Base class of the functional optimizers.
-
-``init`` creates a state, and ``update`` maps (parameters, gradient, state) to new parameters and a new state.
+"""The base class of simdist's optimizers, which take their state as an argument and return the new one, as in optax.
 
 An optimizer updates a *stack* of same-shape parameters at once, so that one collective and one batched kernel serve
 many matrices. Each matrix in a stack can also be assigned to an *owner*, the one worker that processes it as a whole
@@ -53,7 +51,7 @@ class StepInputs(NamedTuple):
 
 
 class Closure(Protocol):
-    """An optimizer's access to the loss, averaged over the workers that train together. Calls cost time and bytes."""
+    """Gives an optimizer the loss and Hessian-vector products, averaged over ranks, like a ``torch.optim`` closure."""
 
     async def average_loss(self) -> Tensor:
         """Return the loss before the update, averaged over workers by one scalar all-reduce per mesh axis."""
@@ -61,12 +59,10 @@ class Closure(Protocol):
     async def multiply_hessian(
         self, make: Callable[[str, tuple[int, ...]], Tensor]
     ) -> dict[Stack, tuple[Tensor, Tensor]]:
-        """Return this worker's shards of a vector z and of the Hessian-vector product Hz, by stack of parameters.
+        """Multiply the loss's Hessian H by a vector z, which ``make(name, full_shape)`` builds for each parameter.
 
-        Hz is reduced over workers like a gradient.
-
-        Args:
-            make: returns the part of z for a parameter's name and unsharded shape, the same on all workers.
+        ``make`` must return the same on all workers. The result maps each stack of same-shape parameters to this
+        worker's shards of ``(z, Hz)``. Hz is averaged over workers like a gradient.
         """
 
 
@@ -107,44 +103,40 @@ class Rule(Settings, ABC):
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        """Return dry-run defaults (``simdist plan``) for settings that the user omitted.
+        """Return default hyperparameters for a dry run (``simdist plan``), except those the user set (``given``).
 
         The learning rate is a placeholder, since it affects neither bytes nor time. Subclasses add typical values for
         settings that do affect them, and the dry run reports those values.
-
-        Args:
-            given: names of the settings that the user specified.
         """
         lr = cls.model_fields["lr"]
         return {"lr": 1e-3} if lr.is_required() and "lr" not in given else {}
 
     @property
     def matrix_decay(self) -> float:
-        """Weight decay of hidden-layer weight matrices that have no per-parameter override."""
+        """The default weight decay of the hidden layers' weight matrices, which a per-parameter setting overrides."""
         return self.weight_decay
 
     @property
     def cycle(self) -> int:
-        """Period, in steps, of the optimizer's communication pattern; a dry run must cover this many steps."""
+        """The number of steps after which the optimizer's collectives repeat: 10 if it all-reduces every 10th step."""
         return 1
 
     @property
     def step_pattern(self) -> StepPattern:
-        """Which optimizer steps repeat the same collectives and compute, so that a dry run can be extrapolated."""
+        """The period and warmup, in steps, with which the optimizer's operations repeat; used to extrapolate costs."""
         return StepPattern(self.cycle)
 
     @property
     def averages_exactly(self) -> bool:
-        """Whether the update depends only on the mean of the data-parallel replicas' gradients.
+        """Whether data-parallel training with this optimizer equals training on the replicas' exact mean gradient.
 
-        By default, it is True unless the optimizer may synchronize replicas itself (it overrides
-        :meth:`syncs_replicas`).
+        By default, it is True unless a subclass overrides :meth:`syncs_replicas` to communicate between replicas.
         """
         return type(self).syncs_replicas is Rule.syncs_replicas
 
     @property
     def ascent_radius(self) -> float:
-        """Length of the ascent step before a second gradient is computed, as in SAM; 0 without a second gradient."""
+        """The radius rho of sharpness-aware minimization (SAM), or 0 if the optimizer does not perturb the weights."""
         return 0.0
 
     def unwrap(self) -> Rule:
@@ -152,17 +144,18 @@ class Rule(Settings, ABC):
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return the multiple to which the number of stacked same-shape parameters is zero-padded (1: no padding)."""
+        """Return the number k such that the optimizer needs same-shape parameters in batches of a multiple of k.
+
+        Batches are padded with zero tensors. For example, k is 8 if 8 ranks must each orthonormalize equally many.
+        """
         return 1
 
     def count_smallest_batch(self, stack: Stack) -> int:
-        """Return the smallest number of a stack's same-shape tensors that can be updated separately at no extra cost.
+        """Return how many of the same-shape parameters in ``stack`` must have gradients before their update can start.
 
-        Overlap with the backward pass (``overlap.policy: dataflow``, or ``buckets`` in ``simdist.optim``) starts an
-        update once this many gradients are ready. The default is 1 for an elementwise optimizer, the whole stack if
-        costs depend on the data, and otherwise one matrix per worker that shares the update. If a user's subclass
-        inherits this method, the result is used only after trial updates have confirmed that splitting the stack
-        changes nothing.
+        This sets how far the update can overlap with backward (``overlap.policy: dataflow``, or ``buckets`` in
+        ``simdist.optim``). The default is 1 for an elementwise optimizer, all of them if costs depend on the data, and
+        otherwise one matrix per worker that shares the update. An inherited result is verified by trial updates.
         """
         if self.elementwise:
             return 1
@@ -173,7 +166,7 @@ class Rule(Settings, ABC):
         """Raise InputError if the optimizer cannot update a parameter of this unsharded shape, e.g. one too small."""
 
     def check_stacked(self, name: str) -> None:
-        """Raise InputError if the optimizer cannot handle shards that hold different matrices, such as MoE experts."""
+        """Raise InputError if the optimizer cannot update ``name``, a parameter of many matrices, like MoE experts."""
 
     def supports_shard_dim(self, shape: tuple[int, ...], dim: int) -> bool:
         """Return whether a parameter of this shape may be sharded along ``dim`` instead of dimension 0.
@@ -184,16 +177,17 @@ class Rule(Settings, ABC):
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        """How tensor-parallel matrices are updated: sent to one worker (``owners``) or left split (``factors``).
+        """How the optimizer updates a matrix that tensor parallelism has sliced, in dry runs on meta tensors.
 
-        Only dry runs use it. With None, each worker updates its slice separately, so the optimizer must be elementwise.
+        ``owners``: one rank collects the slices and updates the whole matrix. ``factors``: the slices stay in place and
+        ranks exchange low-rank factors. None: each rank updates its slice alone, which needs an elementwise optimizer.
         """
         return None
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
-        """Return whether the optimizer synchronizes replicas itself, e.g. by exchanging low-rank factors.
+        """Return whether the optimizer replaces the data-parallel gradient all-reduce for a parameter of this shape.
 
-        If False, :meth:`update` receives gradients that are already averaged over replicas.
+        If True, :meth:`update` gets each replica's own gradient and must communicate itself, e.g. low-rank factors.
         """
         return False
 
@@ -202,14 +196,14 @@ class Rule(Settings, ABC):
         return self
 
     def suited(self, shape: tuple[int, ...]) -> Rule:
-        """Return the optimizer for a parameter of this unsharded shape: this one, unless a subclass delegates it.
+        """Return the optimizer to use for a parameter of this unsharded shape; by default ``self``.
 
-        Called after :meth:`rule_for` has selected an optimizer by the kind of parameter, such as matrix or embedding.
+        Override it to hand unsupported shapes to another optimizer. It is called on the result of :meth:`rule_for`.
         """
         return self
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:
-        """Return the parameters ``x`` after decoupled weight decay, ``(1 - lr wd) x``, with the wd of ``stack``."""
+        """Return ``x * (1 - lr * wd)``, the weights ``x`` after the decoupled weight decay that ``stack`` sets."""
         decay = self.weight_decay if stack.decay is True else stack.decay
         return x * (1.0 - lr * decay) if decay > 0 else x
 
@@ -222,7 +216,7 @@ class Rule(Settings, ABC):
 
     @property
     def couples_stacks(self) -> bool:
-        """Whether an update depends on all parameters, e.g. through a global norm, so :meth:`prepare_step` must run."""
+        """Whether updating one parameter needs a statistic of all the others, such as a global gradient norm."""
         return False
 
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
@@ -263,15 +257,13 @@ class Rule(Settings, ABC):
         return None
 
     def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
-        """Return whether the optimizer can step ``dtype`` parameters in place, unstacked, by :meth:`begin_in_place`."""
+        """Return whether an in-place step (:meth:`begin_in_place`) supports this state and this parameter dtype."""
         return False
 
     async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingStep:
         """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
-
-        Neither the parameters nor their gradients are copied into one stacked tensor.
 
         Args:
             grads: One gradient per parameter, each a batch ``[count, rows, ...]`` of equal length. They are only read.
@@ -296,10 +288,9 @@ class Rule(Settings, ABC):
         return type(self).evaluated is not Rule.evaluated
 
     def allow_external_updates(self, shards: int) -> Rule:
-        """Return this optimizer, set up for a method such as local SGD that changes the parameters between its steps.
+        """Return a version of this optimizer that lets other code, such as local SGD, overwrite weights between steps.
 
-        Raises:
-            InputError: if the optimizer would discard such changes.
+        ``shards`` is the FSDP group size. Raises InputError if the optimizer's own copy of the weights would undo that.
         """
         return self
 
@@ -314,11 +305,11 @@ class Rule(Settings, ABC):
 
     @property
     def adam_settings(self) -> AdamSettings | None:
-        """The betas and eps of this optimizer if it is plain AdamW, for methods that keep Adam's moments themselves."""
+        """The optimizer's ``betas`` and ``eps`` if it is AdamW, and None for any other optimizer."""
         return None
 
     def describe_moments(self) -> Mapping[str, MomentOrder]:
-        """Return which fields of the optimizer state are first (1) and second (2) moments, for averaging replicas.
+        """Map the optimizer state's field names to 1 (first moment) or 2 (second moment), so replicas can average them.
 
         Each is a tensor ``[..., parameters, rows, ...]``. Leave out a moment that the settings disable. Names that the
         state lacks are skipped, and the default lists the usual ones, such as ``momentum`` and ``exp_avg_sq``.
@@ -336,7 +327,10 @@ class Rule(Settings, ABC):
         return state._replace(**dict(zip(names, means, strict=True))) if names else state
 
     async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> Any:
-        """Return the optimizer ``state`` with ``transform`` applied to each moment that is shaped like the weights."""
+        """Return the optimizer ``state`` with ``transform`` applied to each moment that is shaped like the weights.
+
+        ``transform`` receives the moment, its order (1 or 2) and True, which says that it holds only this rank's rows.
+        """
         turned = self.orient(stack).turned
         new = {}
         for name, order in self.describe_moments().items():
@@ -348,43 +342,41 @@ class Rule(Settings, ABC):
         return state._replace(**new) if new else state
 
     def bound_moments(self, state: Any) -> Any:
-        """Return the optimizer ``state`` with its first moment clamped to the range that its second moment allows.
+        """Return the optimizer ``state`` with its first moment m clamped so that ``m / sqrt(v)`` cannot blow up.
 
-        Override this if the update divides one moment by the other, as Adam does. It must not change a state that
-        training has produced, or the mean of such states.
+        Called after the moments were averaged or modified outside the optimizer. Override it for Adam-like updates. It
+        must not change a state that training has produced, or the mean of such states.
         """
         return state
 
     # -- resuming on another mesh -------------------------------------------------------------------------------------
 
     def orient(self, stack: Stack) -> Stack:
-        """Return the parameter layout ``stack``, transposed if this optimizer's state is for transposed matrices."""
+        """Return ``stack``, which describes a batch of matrices, transposed if the optimizer works on transposes."""
         return stack
 
     def describe_state(self) -> dict[str, StateLayout]:
-        """Return how each field of the optimizer state is distributed over workers, for resuming on another mesh.
+        """Map optimizer state field names to their sharding, so that a checkpoint can resume at another world size.
 
-        Each listed field is a tensor with one item per stacked parameter. An unlisted field counts as sharded
-        (``rows``) if each item has as many rows as the parameter's shard, and as replicated (``shared``) otherwise.
+        Each listed field has one item per stacked parameter. An unlisted field is sharded (``"rows"``) if each item has
+        as many rows as the parameter's shard, and otherwise replicated (``"shared"``).
         """
         return {}
 
     def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
-        """Adapt a checkpoint's unsharded optimizer states from the parameter layout ``old`` to ``new``, on resuming.
+        """Convert a checkpoint's unsharded optimizer states, by parameter name, for a run with different sharding.
 
-        Both layouts are transposed if the state is (:meth:`orient`). The default returns ``states`` unchanged.
+        ``old`` and ``new`` describe the parameters in the saved and the resumed run, after :meth:`orient`; for example,
+        only one may be transposed. ``seed`` is for state that must be redrawn. By default, nothing changes.
         """
         return states
 
     def reshard_state(self, saved: Sequence[Any], old: Stack, new: Stack, x: Sequence[Tensor]) -> list[Any] | None:
-        """Redistribute a checkpoint's optimizer state over new FSDP shards, or return None for the default resharding.
+        """Reshard a checkpoint's optimizer state to another FSDP group size; return one serialized state per new rank.
 
-        The result is each new shard's state as plain data. Override this for a state that is equal on all replicas and
-        whose structure changes in training. The default resharding follows :meth:`describe_state`.
-
-        Args:
-            saved: each old shard's state, as plain data.
-            x: each new shard's parameters.
+        ``saved`` has each old rank's serialized state, and ``x`` each new rank's parameter shards; ``old`` and ``new``
+        describe the parameters before and after. The default, None, reshards by :meth:`describe_state`. Override this
+        for a state that is equal on all replicas and whose structure changes in training.
         """
         return None
 

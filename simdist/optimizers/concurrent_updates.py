@@ -17,10 +17,10 @@ async def update_together(
     worker: Worker,
     at_once: int | None = None,
 ) -> list[Any]:
-    """Run the optimizer coroutines ``updates``, one per parameter group in ``assignments``, concurrently.
+    """Run the optimizer coroutines ``updates``, one per parameter group, concurrently and return their results.
 
-    A group that leaves its all-zero padding matrices unsent issues different collectives than one without padding. If
-    there is such a group, all groups' collectives over replicas are aligned, so that their latencies still overlap.
+    ``at_once`` limits how many run at a time. Without a limit, groups that issue different collectives, because only
+    some have padding to skip, wait for each other at collectives between replicas so that the latencies overlap.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

@@ -1,4 +1,4 @@
-"""Helpers that record the compute cost of optimizer updates, shared by all training schedules."""
+"""Functions that run an optimizer step and report its FLOPs and memory traffic to the simulated clock."""
 
 from __future__ import annotations
 
@@ -21,13 +21,10 @@ from simdist.program.purity_checks import check_purity, isolate_inputs
 
 
 async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
-    """Record each of ``costs`` as simulated compute on ``worker``.
+    """Add the FLOPs and memory traffic in ``costs`` to ``worker``'s simulated time, under the label ``what``.
 
-    Args:
-        what: label of the computation.
-        dtype: dtype of the elements; a cost's own ``format``, if set, overrides it for the arithmetic.
-        compressed: number of elements compressed, if this is compression work (which ``compute.codec: free`` excludes
-            from the simulated time).
+    ``dtype`` is that of the operands. For compression work, ``compressed`` is the number of elements compressed, so
+    that the setting ``compute.codec: free`` can exclude the work from the simulated time.
     """
     for cost in costs:
         scope = worker.scope if cost.is_batched or worker.scope is None else replace(worker.scope, is_batched=False)
@@ -76,12 +73,10 @@ async def prepare_updates(
 def select_donation(
     donation: Donation | None, a: Assignment, grad: Tensor, reached: Mapping[str, Tensor]
 ) -> Donation | None:
-    """Return ``donation``, the permission to update in place, or None if the parameter group ``a`` must not use it.
+    """Return ``donation``, a permission to overwrite weights, if group ``a`` should be updated in place; else None.
 
-    An in-place update pays only for large CPU tensors, and cannot be undone for a parameter without a gradient.
-
-    Args:
-        reached: whether each parameter received a gradient in this step; empty if all parameters always do.
+    It should if its gradient ``grad`` is a large CPU tensor and all of its parameters got a gradient, since the update
+    cannot be undone. ``reached`` says by name whether a parameter got one, and is empty if all always do.
     """
     return donation if has_blocks(grad) and all(reached[name].all() for name in a.parameters if reached) else None
 

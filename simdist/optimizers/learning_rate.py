@@ -63,7 +63,7 @@ class LearningRate(Settings):
         return self
 
     def compute_scale(self, batch_size: int) -> float:
-        """Return the factor on the peak learning rate for ``batch_size``, under linear, square-root or no scaling."""
+        """Return the learning rate multiplier: ``batch_size / reference_batch``, its square root, or 1 if unscaled."""
         if self.scaling == "none" or self.reference_batch is None:
             return 1.0
         ratio = batch_size / self.reference_batch

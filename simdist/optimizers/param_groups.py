@@ -1,4 +1,4 @@
-"""Parameter grouping: pick each parameter's optimizer by its kind, such as embedding, and stack equal shapes."""
+"""Parameter groups: choose each parameter's optimizer, and batch same-shape parameters to update them together."""
 
 from __future__ import annotations
 
@@ -67,20 +67,23 @@ class Assignment:
 
     @property
     def placement(self) -> Placement:
-        """How tensor and expert parallelism divide the parameter."""
+        """How tensor and expert parallelism split each parameter of the group: number of parts and split dimension."""
         return self._placement
 
     def worker(self, worker: Worker) -> Worker:
-        """Return the communication handle for this group's optimizer, unsharded if shards hold whole matrices."""
+        """Return ``worker``, a rank's handle for collectives, with the FSDP group that this group's optimizer must use.
+
+        That is the ranks that share each matrix: fewer under expert parallelism, and one if shards hold whole matrices.
+        """
         worker = self.placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
 
     def count_smallest_batch(self) -> int:
-        """Return the smallest number of this group's parameters that can be updated separately at no extra cost."""
+        """Return how many of this group's parameters must have gradients before the optimizer can start on them."""
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this worker's shards of the group's parameters into ``[..., count, rows, ...]``, padded with zeros."""
+        """Stack this group's shards, found by name in ``local``, into one zero-padded ``[..., count, rows, ...]``."""
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
         if self._slices is not None:  # tensor parallelism occurs only in dry runs, which need no values
@@ -96,9 +99,9 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return lazily allocated zeros to stack this group's parameter shards in, given one such shard ``like``.
+        """Return an mmap-backed zero tensor that can hold this group's shards stacked, each shaped like ``like``.
 
-        Returns None unless ``like`` is a CPU tensor with leading dimensions for workers, and the result is large.
+        Pages take memory only once written. Returns None unless the shards are large CPU tensors of several workers.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -133,10 +136,8 @@ def restore_unused_params(
     a wrapped torch optimizer cannot be split by parameter, so its step with a zero gradient is kept.
 
     Args:
-        reached: maps each parameter name to whether it received a gradient in this step, with leading worker
-            dimensions.
-        before: (parameters, state) before the step.
-        after: (parameters, state) after the step.
+        reached: maps each parameter name to a bool tensor, which is True if the parameter got a gradient in this step.
+        before, after: (stacked parameters, optimizer state) before and after the step.
     """
     x, state = before
     new, new_state = after
@@ -151,9 +152,9 @@ def restore_unused_params(
 
 
 def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
-    """Select ``after`` for the stacked parameters where the mask ``moves`` is True, else ``before``.
+    """Return ``torch.where(moves, after, before)`` for stacked weights or, recursively, their optimizer state.
 
-    Optimizer state that all of these parameters share is always taken from ``after``.
+    ``moves`` has one flag per stacked parameter. State that the parameters share is always taken from ``after``.
     """
     if isinstance(after, tuple):
         parts = [_select_updated(moves, old, new) for old, new in zip(before, after, strict=True)]
@@ -175,19 +176,15 @@ def stacks(
 ) -> tuple[Assignment, ...]:
     """Group parameters into stacks (same-shape batches that are updated together), ordered by first appearance.
 
-    The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden matrices (role
-    ``matrix``). By default only hidden matrices get weight decay. Each stack is padded with all-zero tensors to the
-    multiple that the optimizer ``rule`` needs. An owner is a worker that processes a whole matrix; if there are more
-    matrices than owners, each gets several.
+    The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden-layer matrices.
+    Raises InputError if the optimizer ``rule`` does not support a parameter's shape.
 
     Args:
-        skips: whether individual parameters can skip steps and so need their own step counts.
-        batched: split same-shape matrices into batches with one matrix per owner, as Dion does in microsoft/dion
+        decay_of: returns a parameter's weight decay, or None for the default, which decays only hidden-layer matrices.
+        skips: whether a step can leave a parameter without a gradient, so that each needs its own step count.
+        batched: split same-shape matrices into stacks with one matrix per rank, as Dion does in microsoft/dion
             (``create_param_batches``). Otherwise they form one stack, like the "megabatch" of its other optimizers.
-        shard_dims: the sharded dimension of the parameters for which it is not 0 (:meth:`Rule.supports_shard_dim`).
-
-    Raises:
-        InputError: if the optimizer does not support a parameter's shape.
+        shard_dims: the sharded dimension by parameter name, where it is not 0.
     """
     groups: dict[tuple[Rule, tuple[int, ...], float, bool, int, Placement], list[str]] = {}
     for parameter in parameters:
@@ -216,9 +213,9 @@ def stacks(
 
 
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
-    """Return whether each replica updates a tensor- or expert-parallel parameter itself instead of sharing the work.
+    """Return whether the optimizer ``rule`` updates a parameter in every replica, instead of dividing that work.
 
-    As under HSDP, no result then crosses the slower links between replicas, even if they have only one shard.
+    This holds if ``placement`` is tensor- or expert-parallel and the optimizer collects whole matrices on one rank.
     """
     return placement != UNSPLIT and rule.tensor_form == "owners"
 
@@ -229,7 +226,7 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
 
 
 def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
-    """Return how many parameters (at least one) to batch so that each worker that shares the update gets one matrix."""
+    """Return how many parameters of ``shape``, sharded on ``dim``, make a batch that gives each rank one matrix."""
     if placement.tensor > 1:
         return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
     size = mesh.owners
@@ -282,7 +279,7 @@ def _assignment(
 
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
-    """Return the group ``a`` of tensor-parallel slices, laid out so that its optimizer sees full ``shape`` matrices."""
+    """Return the parameter group ``a`` adapted to tensor parallelism, given its parameters' unsliced ``shape``."""
     form = a.rule.tensor_form
     assert form is not None
     size = a.placement.tensor

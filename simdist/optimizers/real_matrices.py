@@ -19,7 +19,7 @@ from simdist.program.transfer_labels import Wire
 
 
 def count_sent_matrices(stack: Stack, worker: Worker) -> int:
-    """Return how many of the stacked matrices replicas exchange: the real ones, or optionally the zero padding too."""
+    """Return how many matrices of the zero-padded batch ``stack`` replicas send: by default, all but the padding."""
     return stack.count if worker.mesh.replicas.label.options.sends_padding else len(stack.names)
 
 
@@ -43,16 +43,17 @@ async def average_products(
 async def gather_from_replicas(
     owned: Tensor, count: int, worker: Worker, part: str, wire: Wire | None = None
 ) -> Tensor:
-    """All-gather each replica's share ``[..., matrices, rows, cols]`` of a batch, sending only its first ``count``.
+    """All-gather a batch of matrices over replicas, each of which holds a part ``owned``, ``[..., k, rows, cols]``.
 
-    An all-gather needs equal sizes, so if some replicas own fewer of these matrices, each owner broadcasts instead.
+    Only the first ``count`` matrices of the result are sent, and the rest are zero padding. ``part`` names the transfer
+    in the logs, and ``wire`` selects its encoding.
     """
     replicas = worker.mesh.replicas
     each = owned.shape[-3]
     if count == each * replicas.size:
         whole: Tensor = await replicas.all_gather(owned, dim=-3, part=part, wire=wire)
         return whole
-    sizes = [min(each, count - first) for first in range(0, count, each)]
+    sizes = [min(each, count - first) for first in range(0, count, each)]  # an all-gather would need equal sizes
     parts = await together(
         *(replicas.broadcast(owned.narrow(-3, 0, size), root, part=part, wire=wire) for root, size in enumerate(sizes))
     )

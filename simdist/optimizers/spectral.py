@@ -1,4 +1,4 @@
-"""Base class for optimizers of hidden-layer weight matrices: the update scale, and AdamW for other parameters."""
+"""The base class of Muon-like optimizers, and the shape-dependent factors by which they scale the learning rate."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class SpectralOptimizer(Rule, ABC):
     @model_validator(mode="before")
     @classmethod
     def _fill_auxiliary_defaults(cls, given: Any) -> Any:
-        """Fill in the omitted settings of ``auxiliary``, the AdamW for non-matrix parameters, from its default here."""
+        """Return the raw settings ``given``, with defaults for keys missing from ``auxiliary``, the AdamW settings."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             if _selects_sgd(given["auxiliary"]):
                 return given

@@ -1,4 +1,4 @@
-"""The stacks of same-shape parameters that optimizers update together."""
+"""``Stack``, the description of same-shape parameters that an optimizer updates as one batched tensor."""
 
 from __future__ import annotations
 
@@ -49,13 +49,16 @@ class Stack:
     def of(
         cls, names: Sequence[str], shape: tuple[int, ...], rows: int, count: int, mesh: MeshShape, decay: float
     ) -> Stack:
-        """Describe the same-shaped parameters ``names``, padded with dummies to ``count``, with ``rows`` per shard."""
+        """Build the description of a batch of ``count`` tensors: the parameters ``names``, then all-zero padding.
+
+        ``shape`` is one parameter's unsharded shape, ``rows`` its rows per FSDP rank and ``decay`` its weight decay.
+        """
         dummies = count - len(names)
         title = "+".join(names) + (f"+{dummies} dummies" if dummies else "")
         return cls(tuple(names), shape, rows, count, mesh, decay, (*names, *(None,) * dummies), title)
 
     def transposed(self) -> Stack:
-        """Return this description of stacked matrices with rows and columns swapped. They must be unsharded."""
+        """Return a copy that describes the same batch of matrices, each transposed. The matrices must be unsharded."""
         assert self.rows == self.shape[0]
         return replace(self, shape=self.shape[::-1], rows=self.shape[1], turned=not self.turned)
 
@@ -76,7 +79,7 @@ class Stack:
 
     @property
     def padding(self) -> float:
-        """Fraction of the stacked tensors that are all-zero padding rather than parameters, averaged over shards."""
+        """The fraction of the batch's entries that are all-zero dummies: 0.25 for 3 parameters padded to 4."""
         return self.keys.count(None) / len(self.keys)
 
     def per_matrix(self, like: Tensor, worker: Worker, make: Callable[[str], Tensor]) -> Tensor:

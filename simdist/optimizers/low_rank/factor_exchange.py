@@ -1,21 +1,18 @@
-"""The exchange of low-rank factors between replicas in a codec, with error feedback through the optimizer's residual.
+"""Compressed (e.g. int4) averaging of Dion's low-rank factors P and W over replicas, with error feedback.
 
-In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, replica i has its own M_i and ``W_i = M_i U``.
+Replica i has its own M_i, the gradient plus the error-feedback residual R_i. U is the orthonormalized mean of the
+replicas' P, and ``W_i = M_i U`` (see :mod:`simdist.optimizers.low_rank.power_iteration`).
 
-- An error in P only tilts the subspace. Every replica orthonormalizes the same decoded P, and whatever U misses stays
-  in the residual.
-- An error in W would be lost. Replica i therefore subtracts its own decoded contribution S_i,
-  ``R_i <- keep M_i - clear S_i U^T``, where the S_i average to the decoded W. With ``keep = 1``, the mean residual then
-  equals the sum of all gradients minus ``clear`` times the sum of all decoded ``W U^T``, for any codec.
+- A compression error in P only tilts the subspace: all replicas get the same U, and what it misses stays in R_i.
+- A compression error in W would be lost. Replica i therefore subtracts its own decoded contribution S_i, ``R_i <- keep
+  M_i - clear S_i U^T``, where the S_i average to the decoded W. With ``keep = 1``, the mean residual then equals the
+  sum of all gradients minus ``clear`` times the sum of all decoded ``W U^T``, for any codec.
 
-A separate residual for W would count the error twice, and in the basis of an earlier step. Subtracting the decoded mean
-of W, as happens under ``wire.factors``, gives the same mean residual. But the replicas' residuals then drift apart, so
-that each W_i, and with it the codec's error, grows throughout training.
+A separate residual for W would count the error twice. Subtracting the decoded mean of W, as under ``wire.factors``,
+would let the replicas' residuals drift apart, so that the compression error grows throughout training.
 
-With F shards, each m x n matrix produces two messages for :func:`simdist.exchange.encoded_mean.average_encoded`. The
-shard that owns the matrix sends the ``n r`` elements of P; if the shards do not own equally many matrices, each shard
-sends ``ceil(n r / F)`` of them. Each shard also sends its ``ceil(m / F) r`` elements of W. All matrices of a stack
-share the same collectives.
+With F shards, the owner of an m x n matrix sends the ``n r`` elements of P, or each shard sends ``ceil(n r / F)`` of
+them if the matrices do not divide evenly. Each shard also sends its ``ceil(m / F) r`` elements of W.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ from simdist.settings import Settings
 
 
 class FactorExchangeSettings(Settings):
-    """How replicas exchange the two factors of a low-rank optimizer.
+    """Settings for compressing the two factors of a low-rank (Dion) update when data-parallel replicas average them.
 
     Attributes:
         factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of each matrix is encoded as
@@ -101,10 +98,9 @@ class FactorExchangeSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorExchange:
-    """One step's averaging, over replicas, of the encoded low-rank factors of a stack of same-shape matrices.
+    """Averages Dion's low-rank factors over data-parallel replicas in compressed form, for one optimizer step.
 
-    Attributes:
-        rank: the current rank of the factors, or a tensor with one rank per matrix.
+    ``stack`` describes the batch of weight matrices. ``rank`` is the factors' rank, or a tensor with one per matrix.
     """
 
     settings: FactorExchangeSettings
@@ -115,11 +111,11 @@ class FactorExchange:
 
     @property
     def needs_columns(self) -> bool:
-        """Whether low-rank factors must be sent as matrices, not flattened, because a subclass's code averages them."""
+        """Whether the low-rank factors must be sent unflattened, because a subclass's ``exchange_factor`` gets them."""
         return self.settings.has_own_exchange
 
     async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
-        """Average a low-rank factor over replicas; return the mean and this replica's contribution after encoding."""
+        """Average ``factor``, named ``P`` or ``W``, over replicas; return the mean and this replica's decoded term."""
         label = self.worker.mesh.workers.label
         named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
         channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
@@ -135,7 +131,7 @@ class FactorExchange:
         return mean, sent if self.settings.factor_feedback else w
 
     def clear_padding(self, part: str, factor: Tensor) -> Tensor:
-        """Zero a low-rank factor's padding matrices, rows and columns, which lossy encoding may have made nonzero."""
+        """Return ``factor`` (``part`` is ``P`` or ``W``) with its padding reset to zero after lossy compression."""
         if factor.is_meta:
             return factor
         return torch.where(
@@ -144,19 +140,26 @@ class FactorExchange:
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
-    """Reshape flattened low-rank factors ``[..., sent, rank * rows]`` to ``like``'s shape; unsent matrices are zero."""
+    """Reshape flattened low-rank factors ``[..., k, rank * rows]`` to ``like``'s ``[..., matrices, rows, rank]``.
+
+    Only the first k matrices were sent, so the remaining ones are filled with zeros.
+    """
     count, rows, rank = like.shape[-3:]
     return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 
 
 @lru_cache(maxsize=256)
 def _mark_real_matrices(keys: tuple[str | None, ...], device: torch.device) -> Tensor:
-    """Return a mask that is False where ``keys`` is None, for padding matrices. Cached to avoid a GPU copy per step."""
+    """Return a bool tensor that is True for each parameter name in ``keys`` and False for each None (padding)."""
     return torch.tensor([key is not None for key in keys], device=device)
 
 
 def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:
-    """Return a mask that is False for the padding matrices, padding rows and unused columns of ``factor``."""
+    """Return a mask for the batched low-rank ``factor`` that is False for elements that are only padding.
+
+    These are the dummy matrices of ``stack``, FSDP's padding rows and any columns beyond a matrix's ``rank``. ``part``
+    names the factor: ``P``, which is sharded by matrices, or ``W``, which is sharded by rows.
+    """
     shards = worker.mesh.shards
     real = _mark_real_matrices(stack.keys, factor.device)
     real = worker.dealt(real.reshape(*(1,) * (factor.ndim - 3), -1, 1, 1), -3)

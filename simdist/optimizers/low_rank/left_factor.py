@@ -1,7 +1,6 @@
-"""Orthonormalization of a low-rank update's left factor, by Householder QR or microsoft/dion's Cholesky methods.
+"""Computation of the left factor U of a Dion update: P, the momentum times a basis, is summed and orthonormalized.
 
-All three methods give the same columns up to sign, and the signs cancel in the update because the other factor's
-columns flip with them. They differ in GPU speed, rounding error and recorded compute cost.
+Householder QR and microsoft/dion's two Cholesky methods give the same columns up to signs, which cancel in the update.
 
 Each matrix has an *owner*, the worker that orthonormalizes its P. Replicas that exchange factors send each P once and
 send no padding matrices, even if the number of matrices is not a multiple of the number of owners. In that case:
@@ -64,7 +63,7 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
 def left_factor_cost(
     n: int, r: int, name: LeftFactorName, step: int, warmup: int, matrices: float = 1
 ) -> tuple[Cost, ...]:
-    """Return the cost of orthonormalizing ``matrices`` matrices of shape n x r, excluding fallbacks."""
+    """Return the FLOPs and memory traffic, per operation, of QR method ``name`` on ``matrices`` n x r matrices."""
     if name == "householder" or n <= r:
         return (householder_qr_cost(n, r, matrices),)
     cholesky_pass = cholesky_qr_cost(n, r, matrices)
@@ -121,7 +120,10 @@ async def compute_left_factor(
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return ``worker``, marked for timing with how many workers orthonormalize ``owned`` matrices each in parallel."""
+    """Return a copy of ``worker`` that tells the timing model how many ranks share the QRs of the batch ``stack``.
+
+    Each rank factorizes ``owned`` of its matrices, in parallel with the other ranks.
+    """
     if (scope := worker.scope) is None:
         return worker
     owners = stack.count // owned * len(scope.parameters) // len(stack.names)
@@ -129,7 +131,7 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """This worker's not yet computed summand of ``m^T basis``. Matrices after the first ``filled`` are padding."""
+    """The operands of ``m^T @ basis`` on this rank's rows, to multiply later. Only ``filled`` matrices are nonzero."""
 
     worker: Worker
     filled: int
@@ -140,7 +142,7 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return ``arrange(m^T basis)`` as a lazy value for one collective, so that few workers' products coexist."""
+        """Return ``arrange(m^T @ basis)`` as a lazy input of a collective, which saves memory by computing it late."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -148,9 +150,10 @@ class _PartialProduct(NamedTuple):
 async def _reduce_to_shards(
     stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
 ) -> Tensor:
-    """Reduce the workers' summands ``term`` of a low-rank factor; return the matrices this shard orthonormalizes.
+    """Reduce-scatter the ranks' partial products ``term`` over FSDP shards; return this rank's share of the matrices.
 
-    They are summed over FSDP shards, and averaged over replicas if ``compressed`` (each has its own gradient).
+    With ``compressed``, replicas have different gradients, so the sums are also averaged over replicas. ``exchange``,
+    if given, does that averaging with a lossy encoding.
     """
     mesh = term.worker.mesh
 
@@ -218,7 +221,7 @@ async def _average_among_replicas(
 
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
-    """Return this shard's summand of ``m^T basis`` for a batch whose matrices after the first ``filled`` are zero."""
+    """Return the batched product ``m^T @ basis``, where only the first ``filled`` matrices of ``m`` are nonzero."""
     if 2 * filled > m.shape[-3]:  # multiplying a few zeros is faster than copying the others into a padded result
         return m.mT @ basis
     return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

@@ -100,13 +100,11 @@ class LowRankState(NamedTuple):
 
 
 class PendingDescent(NamedTuple):
-    """A low-rank optimizer step whose factors are computed, but not yet applied to the parameters.
-
-    It updates the weights, error-feedback residual and warm-start basis without a temporary of a matrix's size.
+    """A Dion step whose low-rank factors are computed, and which can then update weights and state in place.
 
     Attributes:
-        scale: the factor on the learning rate.
-        accumulated: the gradient plus the old residual, ``[matrices, rows, n]``, which becomes the new residual.
+        scale: multiplier of the learning rate.
+        accumulated: the gradient plus the old error-feedback residual, ``[matrices, rows, n]``; becomes the new one.
         u: the orthonormal left factor U, ``[matrices, n, r]``.
         cleared: the factor whose product with ``U^T`` is subtracted from the residual, ``[matrices, rows, r]``.
         recompute: recomputes the right ``factor`` if a branch was guessed to avoid a device sync; else None.
@@ -221,7 +219,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @abstractmethod
     def plan(self) -> LowRankVariant:
-        """Return what defines this Dion variant: how it normalizes the right factor, and its error-feedback weights."""
+        """Return the two choices that define this variant of Dion; each subclass implements this.
+
+        They are how to normalize the update's right factor (e.g. by QR), and the coefficients of error feedback.
+        """
 
     @abstractmethod
     def start(self, gaussian: Tensor) -> Tensor:
@@ -255,17 +256,14 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return min(self.multiple(stack.mesh), math.ceil(len(stack.names) / _MIN_BATCHES))
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
-        """Return whether replicas average the low-rank factors instead of the gradient.
-
-        As in Dion, they do so only if the factors are strictly smaller.
-        """
+        """Return whether replicas all-reduce this matrix's low-rank factors, as they do if its gradient is larger."""
         m, n = shape
         smaller = (m + n) * self.low_rank(shape) < m * n
         by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], ExactFactorMethod)
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
     def _needs_transpose(self, stack: Stack) -> bool:
-        """Return whether to factorize the transposed matrices, so that the left factor is on the configured side."""
+        """Return whether the ``left_side`` setting makes the optimizer work on the transposes of these matrices."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
         return stack.mesh.shards * stack._slices == 1 and rows[self.left_side]
@@ -276,7 +274,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return self.first_state(stack, x, worker)
 
     def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial state: zero error feedback and a random basis. ``x`` is transposed if the step will be."""
+        """Return the initial optimizer state for the matrices ``x``: a zero residual, a random basis and step 0."""
         m = stack.shape[0]
         low_rank = self.low_rank(stack.shape)
         # All workers generate the same full V and then keep their own rows.
@@ -328,7 +326,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return state
 
     def update_size(self, stack: Stack, state: Any) -> float | Tensor:
-        """Return the shape- and rank-dependent factor on the learning rate: a float or ``[..., matrices, 1, 1]``."""
+        """Return the learning rate multiplier, such as sqrt(m / n) for m x n matrices: a float or one per matrix."""
         m, n = reversed(stack.shape) if stack.turned else stack.shape
         return update_scale(self.scale, m, n, state.basis.shape[-1])
 
@@ -337,7 +335,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return int(state.basis.shape[-1])
 
     def noted(self, stack: Stack, state: Any) -> dict[str, Tensor]:
-        """Return optimizer-specific diagnostics by name, one value per matrix, given the state before the step."""
+        """Return extra metrics to log, as name -> one value per matrix, from the optimizer state before the step."""
         return {}
 
     async def update(
@@ -391,10 +389,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
-        """Return the right factor W for which ``W u^T`` is subtracted from the error-feedback residual.
+        """Return the matrix W for which error feedback subtracts ``W @ u^T`` from ``accumulated``, the momentum.
 
-        That is this replica's encoded factor ``sent`` if there is one. Otherwise a setting (``cleared``) selects the
-        replicas' mean ``w`` or this replica's own ``accumulated @ u``.
+        W is ``sent``, this replica's factor after lossy compression, if given. Otherwise it is the replicas' mean
+        factor ``w`` under the setting ``cleared: average``, and this replica's ``accumulated @ u`` under ``own``.
         """
         if sent is not None:
             return sent
@@ -466,11 +464,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return state
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
-        """Return the dtype that the timing model assumes for matmuls with the momentum."""
+        """Return the dtype in which matmuls are timed: bfloat16 if the optimizer state is, else that of ``x``."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
     def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
-        """Return the cost of multiplying this worker's shards of the stacked matrices by their low-rank factors."""
+        """Return the FLOPs and memory traffic of one batched ``[rows, n] @ [n, r]`` matmul on this worker's shards."""
         return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
 
     def _should_average_buffers(self, stack: Stack, step: int) -> bool:
@@ -521,7 +519,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
 @lru_cache(maxsize=256)
 def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
-    """Return whether a subclass's overrides leave the results and collectives of a small trial step unchanged."""
+    """Return whether the optimizer ``rule``, a user's subclass, behaves like its base class despite its overrides.
+
+    It runs on two small random matrices with and without the overrides, and the updates and collectives are compared.
+    """
 
     def compare(trial: Trial) -> bool:
         plain = trial.rule.model_copy()

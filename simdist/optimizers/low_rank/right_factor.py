@@ -128,11 +128,11 @@ class RightFactorSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorContext:
-    """The non-tensor inputs for normalizing a low-rank update's right factor: settings and the matrices' sharding.
+    """The arguments shared by all methods that normalize the right factor of a Dion update.
 
     Attributes:
-        guess: predicts a condition on a tensor, which avoids a device synchronization. It is used only for branches
-            where a wrong guess raises no error and all shards guess the same.
+        choice, place: the settings of the method, and the shape and sharding of the matrices.
+        guess: predicts a branch on a tensor's value, to avoid a device synchronization where a wrong guess is harmless.
     """
 
     choice: RightFactorSettings
@@ -142,11 +142,11 @@ class FactorContext:
 
 @dataclass(frozen=True)
 class RightFactorMethod:
-    """An algorithm that computes a low-rank update's right factor from W, the momentum times the left factor.
+    """One way to normalize the right factor W of a Dion update, such as QR, together with its compute cost.
 
     Attributes:
-        apply: maps (W, previous basis, context) to a :class:`FactorResult`.
-        cost: maps (rows, rank, context) to one worker's cost for the whole batch of matrices.
+        apply: maps (W, the previous step's basis, context) to the normalized factor and the next basis.
+        cost: maps (rows per shard, low rank, context) to one worker's FLOPs and memory traffic for all matrices.
         reads: names of the settings that the algorithm uses.
     """
 
@@ -157,12 +157,9 @@ class RightFactorMethod:
 
 @dataclass(frozen=True)
 class ExactFactorMethod:
-    """An algorithm that computes both factors of a low-rank update directly from the momentum.
+    """A method, such as SVD, that computes both factors of a low-rank update from the momentum, and its cost.
 
-    Attributes:
-        apply: maps (momentum, previous basis, context) to the left factor and a :class:`FactorResult`.
-        cost: maps (rows, rank, context) to one worker's cost for the whole batch of matrices.
-        reads: names of the settings that the algorithm uses.
+    As in :class:`RightFactorMethod`, except that ``apply`` takes the momentum and returns (left, right factor).
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[tuple[Tensor, FactorResult]]]
@@ -171,7 +168,7 @@ class ExactFactorMethod:
 
 
 def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
-    """Return the f for which the selected normalization of a matrix ``Q R`` is ``Q f(R)``, or None if it is just Q."""
+    """Return the function f with which ``W = Q R`` is normalized to ``Q @ f(R)``, e.g. its polar factor; None for Q."""
     choice = context.choice
     if choice.right_factor == "polar":
         return polar_from_r
@@ -277,7 +274,10 @@ async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
 async def _householder(
     w: Tensor, v: Tensor, context: FactorContext, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
 ) -> FactorResult:
-    """All-gather ``w`` and compute a Householder QR of each column block; ``join`` undoes the ``split``."""
+    """All-gather the row-sharded ``w`` and return its rows of Householder's Q, and the next basis (``v`` if w is 0).
+
+    ``split`` cuts a matrix into blocks of columns that are factorized separately, and ``join`` puts them together.
+    """
     layout = context.place
     whole = await layout.shards.all_gather(w, dim=-2, part="W")
     q = join(reduced_q(split(whole[..., : layout.m, :])))

@@ -39,10 +39,9 @@ _MIN_FLOAT32_SINE = 0.03
 
 
 class StackLayout(NamedTuple):
-    """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle.
+    """The shape of a batch of ``matrices`` m x n matrices, whose rows are sharded over ``worker``'s FSDP group.
 
-    ``sent`` is the number of matrices, counted from the start of the batch, that replicas exchange. ``filled`` is the
-    number of matrices before the all-zero padding. For both, None means all matrices.
+    The first ``filled`` are real and the rest are zero padding. Replicas exchange the first ``sent``. None means all.
     """
 
     m: int
@@ -62,7 +61,11 @@ class StackLayout(NamedTuple):
 
 
 class ShardedQR(NamedTuple):
-    """The QR of a row-sharded matrix: local rows of Q, R, a mask of independent columns and squared column norms."""
+    """The result of the QR factorization of a row-sharded matrix.
+
+    ``q`` has this rank's rows of Q, and ``upper`` is R. ``keep`` is False for the columns that were zeroed as linearly
+    dependent or as rounding noise, and ``squares`` has the squared norms of the input's columns.
+    """
 
     q: Tensor
     upper: Tensor
@@ -76,10 +79,9 @@ def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
 
 
 def select_product_dtype(w: Tensor) -> torch.dtype:
-    """Return the dtype for the large matmuls and solves with a well-conditioned ``w``; r x r factors stay in float64.
+    """Return the dtype for the large matmuls of a Cholesky QR of ``w``: float64 on CPU, at least float32 on a GPU.
 
-    GPUs use float32 unless ``w`` is float64. Consumer GPUs run float64 at 1/64 of their float32 rate, and the Gram
-    matrix is rounded to float32 for its all-reduce anyway.
+    Consumer GPUs run float64 at 1/64 of their float32 rate, and the Gram matrix is all-reduced in float32 anyway.
     """
     return torch.float64 if w.is_cpu or w.is_meta else torch.promote_types(w.dtype, torch.float32)
 
@@ -145,7 +147,11 @@ def _is_ill_conditioned(factor: GramFactor) -> Tensor:
 
 
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
-    """Zero the columns of Q that ``qr.keep`` marks as dependent, and those that are only 16-bit rounding noise."""
+    """Return the factorization ``qr`` with the unusable columns of Q zeroed, and marked False in its ``keep`` mask.
+
+    These are the linearly dependent columns and, if the input's ``dtype`` has 16 bits, those that are only rounding
+    noise. With ``blocks``, each matrix consists of separately factorized blocks of columns.
+    """
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
         kept = upper * keep
@@ -157,7 +163,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
 
 
 async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
-    """Return the Gram matrix ``q^T q`` of a row-sharded ``q``, ``[..., r, r]``, all-reduced over shards."""
+    """Return the Gram matrix ``q^T q`` of a row-sharded ``q``, all-reduced over shards and logged as ``part``."""
     gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
     return gram
 

@@ -1,4 +1,4 @@
-"""What distinguishes low-rank optimizers of the Dion family: right-factor normalization and error feedback."""
+"""The two choices in which Dion-style optimizers differ: how to normalize the right factor, and error feedback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ class LowRankVariant(NamedTuple):
     clear: float
 
     def compute_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Return the next error-feedback residual from the momentum ``gathered`` and its low-rank part ``captured``."""
+        """Return the next error-feedback residual, ``keep * gathered - clear * captured``.
+
+        ``gathered`` is the gradient plus the old residual, and ``captured`` is its low-rank approximation.
+        """
         cleared = self.clear * captured
         if self.keep == 1:
             return gathered - cleared
@@ -30,6 +33,6 @@ class LowRankVariant(NamedTuple):
         return torch.sub(kept, cleared, out=kept)
 
     def overwrite_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Compute the error-feedback residual ``keep * gathered - clear * captured`` in place, overwriting both."""
+        """Return the error-feedback residual ``keep * gathered - clear * captured``, overwriting both input tensors."""
         kept = gathered if self.keep == 1 else gathered.mul_(self.keep)
         return kept.sub_(captured if self.clear == 1 else captured.mul_(self.clear))
