@@ -1,7 +1,4 @@
-"""Reuse of results between model blocks whose parameters have the same shapes, to speed up dry runs.
-
-A dry run uses meta tensors, which have no values, so such blocks differ only in their names. Training reuses nothing.
-"""
+"""Caching that speeds up dry runs on meta tensors: layers with equal parameter shapes reuse each other's results."""
 
 from __future__ import annotations
 
@@ -18,11 +15,11 @@ T = TypeVar("T")
 
 
 def share_between_blocks(worker: Worker, function: Function) -> Function:
-    """Return ``function``, cached by argument shapes if the run uses meta tensors, so that equal layers share a call.
+    """Return ``function`` memoized by argument shapes in a dry run on meta tensors, and unchanged in real training.
 
-    It is called as ``function(pieces, tensors, ...)``, where each :class:`Piece` describes one sharded parameter.
-    ``tensors`` and the result are each a tensor, or a dict with one tensor per piece. Further arguments may affect the
-    result's shapes only if they are passed by keyword.
+    Identical layers then share one call of ``function(pieces, tensors, ...)``, where ``pieces`` describe a layer's
+    sharded parameters. ``tensors`` and the result are each a tensor, or a dict of tensors by parameter name. Further
+    arguments may affect the result's shapes only if they are passed by keyword.
     """
     results = worker.ops.block_results
     if results is None:
@@ -46,13 +43,10 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
 async def share_requests(
     worker: Worker, pieces: Sequence[Piece], key: Hashable, inputs: Any, run: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
-    """Return ``await run()``; on meta tensors, reuse the operations and result of a same-shaped earlier call.
+    """Return ``await run()``; in a dry run on meta tensors, replay the collectives and result of an identical layer.
 
-    ``pieces`` are the sharded parameters that ``run`` works on. Reused operations are logged under their names.
-
-    Args:
-        key, inputs: Everything else that the call depends on: a hashable value, and tensors in nested lists. Neither
-            these nor the result may contain parameter names.
+    ``pieces`` describe the sharded parameters that ``run`` works on. The cache key is their shapes, ``key`` and the
+    shapes of ``inputs`` (tensors in nested lists). Neither these two nor the result may contain parameter names.
     """
     results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)

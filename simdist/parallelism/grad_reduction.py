@@ -37,7 +37,7 @@ PendingReduction: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, Com
 
 @dataclass(frozen=True)
 class Compressions:
-    """The gradient compression or robust aggregation method for each mesh axis. None means plain averaging."""
+    """The gradient compressor or robust aggregator for the ``replicas`` and ``shards`` groups; None is a plain mean."""
 
     replicas: Aggregation | None = None
     shards: Aggregation | None = None
@@ -52,7 +52,7 @@ class Compressions:
         return {}
 
     def select_for_parameter(self, axis: str, name: str, role: str) -> Aggregation | None:
-        """Return the compression or aggregation method for one parameter. Repeated calls return the same object."""
+        """Return the cached gradient compressor on mesh ``axis`` for parameter ``name`` of kind ``role``, or None."""
         method = self.on(axis)
         if method is None or method.whole:
             return method
@@ -62,7 +62,7 @@ class Compressions:
 
     @property
     def whole(self) -> bool:
-        """Whether the method that combines the replicas' gradients needs those of the whole model at once."""
+        """Whether the replicas' gradient aggregator needs the entire model's gradient at once, as Krum does."""
         return self.replicas is not None and self.replicas.whole
 
 
@@ -101,8 +101,7 @@ class Reduction:
     def init(self, worker: Worker, like: Values) -> CompressionStates:
         """Return the gradient compressors' initial states, such as error-feedback residuals, by ``axis/parameter``.
 
-        Args:
-            like: This worker's shard ``[..., rows, ...]`` of every parameter, used for its dtype and device.
+        ``like`` has this worker's shard of every parameter by name, from which the states take their dtype and device.
         """
         memories: CompressionStates = {}
         for unit in self.layout.units:
@@ -121,9 +120,10 @@ class Reduction:
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return the first collective on a flat gradient buffer, or ``"own"`` if it is first used on each worker.
+        """Return how the flattened gradients of the parameters ``buffer`` will be reduced, as a hint to save memory.
 
-        An engine that batches many workers uses this hint to sum their gradients as it computes them.
+        The result describes their reduce-scatter or all-reduce, so that the simulator can sum the ranks' gradients as
+        it computes them. It is ``"own"`` if each rank's gradient is needed separately, e.g. for compression.
         """
         kept_apart = self.deferred or any(self.compressed("replicas", piece) for piece in buffer)
         by_replicas = self.layout.mesh.shards == 1 and kept_apart
@@ -132,7 +132,10 @@ class Reduction:
         return self.layout.reduction_of(buffer, worker)
 
     def pack(self, gradients: Gradients, worker: Worker, dtype: torch.dtype | None) -> dict[Any, Any]:
-        """Flatten the gradients into buffers of ``dtype`` for reduction, possibly lazily, keyed by their parameters."""
+        """Flatten ``gradients`` into buckets of ``dtype``, as DDP and FSDP do before reducing them.
+
+        Returns a dict from each bucket's tuple of parameters to its flat tensor, which may be computed lazily.
+        """
         uses: dict[tuple[Piece, ...], UsageHint] = {}
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
@@ -149,10 +152,10 @@ class Reduction:
         return buffers
 
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
-        """Return whether an engine that batches workers should keep each one's gradients, even those only summed.
+        """Return whether to store every rank's gradients for all buckets, to avoid a second backward pass.
 
-        A compressor reads its per-worker gradients before any sum is requested, so computing the sums later would take
-        a second backward pass. All gradients are kept if that at most doubles their memory.
+        ``uses`` is ``"own"`` for the buckets that a compressor reads rank by rank; the others are needed only as sums,
+        which would be computed later. All are stored if that at most doubles the gradients' memory.
         """
         if self.chosen.replicas is None and self.chosen.shards is None:
             return False
@@ -163,11 +166,9 @@ class Reduction:
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
     ) -> PendingReduction:
-        """Reduce-scatter a flat gradient buffer; return an async function that then averages it over replicas.
+        """Reduce-scatter a gradient bucket over FSDP shards; return an async function that averages it over replicas.
 
-        Args:
-            packed: The flattened gradients of the parameters ``buffer``, possibly not computed yet.
-            worker: The calling worker, whose label the transfers are logged under.
+        ``packed`` has the flattened gradients of the parameters ``buffer``, and ``memories`` the compressors' states.
         """
         if self.attack is not None:
             # Padding must stay zero under any attack.
@@ -202,12 +203,10 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> tuple[Values, CompressionStates]:
-        """Average gradient buffers over replicas concurrently; return the mean shards and new compressor states.
+        """Average gradient buckets over replicas concurrently; return the mean shards and new compressor states.
 
-        Args:
-            crossings: The async function that averages each buffer, from :meth:`over_shards`. Must cover all buffers if
-                the aggregation compares full-model gradients.
-            worker: The calling worker, labeled with the purpose of the transfer.
+        ``crossings`` maps each bucket's parameters to the async function from :meth:`over_shards` that averages it, and
+        must cover all buckets if the aggregator compares full-model gradients. ``memories`` are the old states.
         """
         values: Values = {}
         new: CompressionStates = {}
@@ -263,7 +262,7 @@ class Reduction:
         return values, new
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
-        """Split a flat gradient buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
+        """Split ``flat``, the gradients of the parameters ``buffer``, into a ``[..., shards, rows, ...]`` for each."""
         chunks = flat.unflatten(-1, (buffer[0].count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
@@ -344,7 +343,10 @@ class Reduction:
         return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return a mask of the non-padding gradient elements that this worker reduces on ``axis``; None if all are."""
+        """Return a flat mask that is False where a parameter's gradient is FSDP padding, or None if it has none.
+
+        It covers all shards if ``axis`` is ``shards``, else this rank's. ``piece`` is the parameter's layout.
+        """
         rows = self._real_rows(piece, like)
         if rows is None:
             return None
@@ -360,7 +362,7 @@ class Reduction:
         return method
 
     def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
-        """Return what a compressor needs to reduce one parameter's gradient: process group, shapes, step and lr."""
+        """Return a compressor's context for reducing parameter ``piece`` on ``axis``: process group, shapes and lr."""
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas

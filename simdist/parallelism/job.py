@@ -1,4 +1,4 @@
-"""The description of a training job, from which a schedule such as DiLoCo builds the code that workers run."""
+"""``Job``: the model, data, optimizer, device mesh and options of one training run, as its workers see them."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 
 class BatchCosts:
-    """Selects the FLOPs with which a micro-batch is timed, for models whose FLOPs depend on the data.
+    """Computes per-micro-batch FLOP multipliers, to simulate the time of models whose FLOPs depend on the data.
 
-    Costs are ``CostScales``: factors on each FSDP unit's forward and backward FLOPs. With ``lockstep``, all workers
-    share one timing record, so all of them record the step's slowest replica, in which each micro-batch takes as long
-    as on its slowest shard. Other workers record their own batches.
+    A result maps FSDP unit names to (forward, backward) multipliers. ``accumulate`` is the micro-batches per step and
+    ``shards`` the FSDP group size. With ``lockstep``, all ranks share one simulated clock, so all get the multipliers
+    of the slowest replica, in which each micro-batch takes as long as on its slowest rank.
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
@@ -51,7 +51,7 @@ class BatchCosts:
         self._slowest: dict[tuple[int, int, int | None], list[CostScales]] = {}
 
     def select(self, worker: Worker, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return the factors on each FSDP unit's FLOPs with which ``worker``'s micro-batch ``micro`` is timed."""
+        """Return (forward, backward) FLOP multipliers by FSDP unit, to time this rank's ``micro``-th micro-batch."""
         if self._task.scale_costs is None:
             return {}
         if not self._lockstep:
@@ -62,7 +62,7 @@ class BatchCosts:
         return self._slowest[key][micro]
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Load micro-batch ``micro`` of worker ``index`` and return its factors on each FSDP unit's nominal FLOPs."""
+        """Load rank ``index``'s micro-batch ``micro``; return its (forward, backward) FLOP multipliers by FSDP unit."""
         task = self._task
         count = self._accumulate
         if task.scale_costs is None:
@@ -70,7 +70,7 @@ class BatchCosts:
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))
 
     def measure(self, micro: MicroBatch) -> CostScales:
-        """Return the factors by which a micro-batch's data changes each FSDP unit's forward and backward FLOPs."""
+        """Return a micro-batch's (forward, backward) FLOPs as multiples of the nominal ones, by FSDP unit name."""
         return {} if self._task.scale_costs is None or micro.data is None else self._task.scale_costs(micro.data)
 
     def _find_slowest(self, workers: int, step: int, data_shard: int | None) -> list[CostScales]:
@@ -169,7 +169,7 @@ class Job:
 
     @property
     def gradient_rule(self) -> GradientRule | None:
-        """The first gradient transform that runs extra forward and backward passes, such as SAM, or None."""
+        """The job's first method that computes its gradient with extra forward and backward passes (SAM), or None."""
         return next((one for one in self.transforms if isinstance(one, GradientRule)), None)
 
     @property
@@ -182,7 +182,7 @@ class Job:
         return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
-        """Return a copy with one more gradient transform, such as SAM, after the others or, if ``first``, before."""
+        """Return a copy of the job with ``transform`` (e.g. SAM) appended to its gradient transforms, or prepended."""
         return replace(self, transforms=(transform, *self.transforms) if first else (*self.transforms, transform))
 
     @property
@@ -208,18 +208,18 @@ class Job:
 
     @property
     def clips_before_averaging(self) -> bool:
-        """Whether gradients must be complete and clipped before replicas exchange them."""
+        """Whether each data-parallel replica clips its own gradient's norm before the all-reduce, instead of after."""
         return self.clips_replicas and self.clip_grad_norm is not None and self.mesh.replicas > 1
 
     def restrict_to_replica(self) -> Job:
-        """Return the job for one replica that trains alone between synchronizations that overwrite its parameters."""
+        """Return a copy of the job with a mesh of one FSDP group, for a replica's local steps, as in local SGD."""
         shards = self.mesh.shards
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
 
     def exempt_server(self, trainers: int) -> Job:
-        """Return a copy in which only the ``trainers`` replicas, never the parameter server, are Byzantine attackers.
+        """Return a copy of the job in which the parameter server, replica 0, is not counted as a Byzantine attacker.
 
-        Attackers are the workers with the lowest indices, which include the server's, so their count is raised.
+        The lowest ranks attack, so the server's are added to their number. ``trainers`` counts the other replicas.
         """
         if (attack := self.attack) is None:
             return self
@@ -269,22 +269,26 @@ class Job:
         return self.gradient_sync or ("once" if method and method.spans_shards and is_divided else None)
 
     def decay_of(self, name: str) -> float | None:
-        """Return the weight decay of the last configured name pattern that matches a parameter, or else None."""
+        """Return the weight decay of the last glob in ``weight_decay_groups`` that matches ``name``, or None."""
         matches = [decay for pattern, decay in self.weight_decay_groups.items() if fnmatchcase(name, pattern)]
         return matches[-1] if matches else None
 
     @property
     def rounds(self) -> tuple[tuple[int, ...], ...]:
-        """The micro-batch indices of a step, with one group per gradient reduction."""
+        """A step's micro-batch indices, grouped so that gradients are reduced over ranks once after each group.
+
+        For two micro-batches, it is ``((0, 1),)`` as with DDP's ``no_sync``, or ``((0,), (1,))`` with ``sync_every``.
+        """
         micros = tuple(range(self.accumulate))
         return tuple((micro,) for micro in micros) if self.sync_every else (micros,)
 
     def objective(
         self, step: int, micros: Sequence[int] = (0,), data_shard: int | None = None, *, counts_unlabeled: bool = False
     ) -> Objective:
-        """Describe the loss to differentiate: the share of the micro-batches ``micros`` in a worker's mean loss.
+        """Return the loss function and data loader for the micro-batches with the indices ``micros`` in ``step``.
 
-        The batches come from ``data_shard``, by default from the worker's own data.
+        Each loss is divided by the micro-batches per step. ``data_shard`` replaces the worker's own part of the
+        dataset. ``counts_unlabeled`` also reports how many of the micro-batches have no labels.
         """
         task = self.task
         count = self.accumulate
@@ -316,7 +320,7 @@ class Job:
 
     @cached_property
     def batch_costs(self) -> BatchCosts:
-        """The helper that scales the model's nominal FLOPs to each micro-batch, if they depend on the data."""
+        """The object that computes each micro-batch's FLOP multipliers, for models whose FLOPs depend on the data."""
         return BatchCosts(self.task, self.accumulate, self.mesh.shards, self.uniform)
 
     @cached_property
@@ -326,7 +330,7 @@ class Job:
 
     @cached_property
     def told(self) -> tuple[str, ...]:
-        """Names of the parameters to check for a gradient in each step. A parameter without one is not updated."""
+        """Names of the parameters to check for ``grad is None`` in each step; empty if no step can skip a parameter."""
         return tuple(p.name for unit in self.task.units for p in unit.params if p.moves) if self.task.skips else ()
 
     def reduction(self, layout: Layout) -> Reduction:

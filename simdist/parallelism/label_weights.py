@@ -21,18 +21,18 @@ from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, P
 
 @dataclass(frozen=True)
 class LabelWeights:
-    """Loss weights by global micro-batch index (default 1), which make all labeled tokens of a step count equally."""
+    """A loss weight for each micro-batch, by its global index, so that all labeled tokens of a step count equally."""
 
     by_slot: Mapping[int, float] = field(default_factory=dict)
 
     def scale(self, loss: Tensor, micro: MicroBatch) -> Tensor:
-        """Return the weighted loss of a micro-batch, or the weighted gradient of that loss."""
+        """Return ``loss``, or a gradient of it, multiplied by the weight of the micro-batch ``micro`` (default 1)."""
         weight = self.by_slot.get(micro.draw.slot)
         # Adding 0.0 turns UNLABELED_LOSS (-0.0) into 0.0: the weights already exclude such a batch from the mean.
         return loss if weight is None else loss * weight + 0.0
 
     def apply(self, objective: Objective) -> Objective:
-        """Return the loss specification ``objective`` with each micro-batch's loss multiplied by its weight."""
+        """Return a copy of the training ``objective`` in which each micro-batch's loss is multiplied by its weight."""
 
         def differentiate(
             params: Params, buffers: Params, micro: MicroBatch, part: Callable[[Tensor], Tensor]
@@ -48,12 +48,9 @@ async def weigh_labels(
 ) -> LabelWeights:
     """All-reduce the label counts of ``step``; return micro-batch loss weights under which all labels count equally.
 
-    Differential privacy and robust aggregators bound the influence of each example or worker, which weights would undo.
-    Privacy therefore disables the weights, and the sum of the counts stops before the first mesh axis with a robust
-    aggregator. A task without a ``label_counter`` has no weights either.
-
-    Args:
-        owner: The worker whose batches this one trains on, if not its own.
+    ``data_shard`` and ``owner`` select another dataset shard or another worker's batches in place of this worker's own.
+    Weights would undo the bounds on each example's or worker's influence, so differential privacy disables them, and
+    counts are summed only up to the first mesh axis with a robust aggregator. They need a ``task.label_counter``.
     """
     if (counter := job.task.label_counter) is None or job.privacy is not None:
         return LabelWeights()

@@ -131,12 +131,10 @@ class Layout:
         self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
 
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
-        """Return ``worker`` with its operations marked as depending only on the parameters ``names``.
+        """Return a copy of ``worker`` whose operations wait only for the gradients of ``names`` in simulated time.
 
-        The timing simulation may then start them once those gradients are ready. With one replica, nothing is marked.
-
-        Args:
-            grain: The smallest number of parameters for which the operations could run separately; by default all.
+        They can then overlap with the rest of backward. ``grain`` is the fewest of these parameters for which they can
+        start (default: all). With one replica, ``worker`` is returned unchanged.
         """
         if self.mesh.replicas == 1:
             return worker
@@ -147,16 +145,19 @@ class Layout:
         return worker.with_scope(self._scopes[key])
 
     def narrow_for_update(self, worker: Worker) -> Worker:
-        """Return ``worker`` marked so that optimizer updates may be timed to start before backward ends.
+        """Return a copy of ``worker`` that lets the timing simulation overlap the optimizer step with backward.
 
-        It is returned unchanged if an optimizer needs the loss, or the gradients of parameters in other updates.
+        ``worker`` is returned unchanged if an optimizer needs the loss or all gradients, e.g. for a global norm.
         """
         if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
             return worker
         return self.narrow_scope(worker, self._places)
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
-        """Return ``worker`` marked to wait only for ``a``'s gradients, if optimizer updates may overlap backward."""
+        """Return a copy of ``worker`` whose update of parameter group ``a`` waits only for that group's gradients.
+
+        This affects only simulated time, and only if :meth:`narrow_for_update` has allowed overlap with backward.
+        """
         if worker.scope is None:
             return worker
         return self.narrow_scope(worker, a.parameters, find_smallest_batch(a).parameters)
@@ -216,15 +217,13 @@ class Layout:
         return local
 
     def stack(self, local: Values) -> list[Tensor]:
-        """Stack same-shape shards into zero-padded ``[..., parameters, rows, ...]`` tensors for the optimizers."""
+        """Stack the shards in ``local`` into one zero-padded ``[..., parameters, rows, ...]`` per parameter group."""
         return [assignment.joined(local) for assignment in self.assignments]
 
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
-        """Stack the same-shaped gradient shards in ``local`` for the optimizers, emptying ``local`` to save memory.
+        """Return the gradient shards in ``local`` stacked into one tensor per parameter group, and empty ``local``.
 
-        If workers are batched and their replicas differ, each tensor holds one gradient per replica. Moving the
-        gradients in the order of ``local`` frees each unit's buffer as the stacks fill, so that the gradients are never
-        all in memory twice.
+        Each gradient is freed as soon as it is copied, so that large gradients are never all in memory twice.
         """
         stacks = []
         targets: Values = {}
@@ -242,7 +241,7 @@ class Layout:
         return stacks
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Split the optimizers' stacks of same-shaped parameters into one shard ``[..., rows, ...]`` per name."""
+        """Split each parameter group's stacked tensor back into this rank's parameter shards; return them by name."""
         local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
             local |= assignment.parted(x)
@@ -285,15 +284,11 @@ class Layout:
 
     @property
     def moving(self) -> tuple[Piece, ...]:
-        """The parameters that training updates."""
+        """The layouts of the parameters that training updates, which excludes frozen and unused ones."""
         return tuple(p for unit in self.units for p in unit.pieces if p.trained and p.reached)
 
     def pack(self, buffer: tuple[Piece, ...], gradients: Values, dtype: torch.dtype | None = None) -> Tensor:
-        """Pack full gradients into one new flat buffer, ordered by destination rank.
-
-        Args:
-            dtype: If given, the buffer is cast to this dtype.
-        """
+        """Flatten the unsharded ``gradients`` of the parameters ``buffer`` into a reduce-scatter input of ``dtype``."""
         shards = buffer[0].count_shards(self.mesh)
         first = gradients[buffer[0].name]
         if first.is_cpu and self.is_large(buffer):
@@ -303,18 +298,21 @@ class Layout:
         return flat if dtype is None else flat.to(dtype)
 
     def pack_into(self, buffer: tuple[Piece, ...], gradients: Values, out: Tensor, add: bool = False) -> Tensor:
-        """Copy or ``add`` full gradients into the flat buffer ``out``, ordered by destination rank; return ``out``."""
+        """Copy or ``add`` the ``gradients`` of the parameters ``buffer`` to the flat reduce-scatter input ``out``."""
         columns = out.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in buffer], -1)
         for piece, chunks in zip(buffer, columns, strict=True):
             piece.write_chunks(gradients[piece.name], chunks, add)
         return out
 
     def is_large(self, buffer: tuple[Piece, ...]) -> bool:
-        """Return whether a flat buffer has a parameter so large that handling each separately, to save a copy, pays."""
+        """Return whether any parameter in the bucket ``buffer`` has over 2**20 elements, which makes copies costly."""
         return self.mesh.shards * max(p.size for p in buffer) > _LARGE_PARAMETER
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return the first collective on a flat gradient buffer, or ``"own"`` if it is first used on each worker."""
+        """Describe, without running it, the first collective on the gradients of the parameters ``buffer``.
+
+        That is a reduce-scatter under FSDP and an all-reduce under DDP. The result is ``"own"`` if there is neither.
+        """
         mesh = worker.mesh
         wire = buffer[0].wire
         if mesh.shards.size > 1:
@@ -324,15 +322,15 @@ class Layout:
         return "own"
 
     async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
-        """Reduce-scatter (mean) a flat gradient buffer over shards; return this worker's chunk, possibly lazily."""
+        """Reduce-scatter (mean) ``packed``, the flat gradients of the parameters ``buffer``; return the local part."""
         return await buffer[0]._get_shard_axis(worker).reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Split a reduce-scattered flat chunk into this worker's shard of each parameter."""
+        """Split ``flat``, a reduce-scatter's output, into this rank's shards of the parameters ``buffer``, by name."""
         return share_between_blocks(worker, self._cut)(buffer, worker.ops.realize(flat))
 
     async def average_buffer(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Average a reduce-scattered chunk over replicas and return the shards of all its parameters.
+        """Average ``flat``, the reduce-scattered gradients of the parameters ``buffer``, over replicas; split by name.
 
         Parameters whose optimizer synchronizes the replicas itself are returned without averaging.
         """
@@ -371,7 +369,7 @@ def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
-    """Split groups of parameters by expert-parallel degree, so that the same workers shard all of a group."""
+    """Split each bucket of parameters so that expert-parallel ones, which fewer ranks shard, get their own bucket."""
     return tuple(
         tuple(p for p in group if p.placement.experts == size)
         for group in groups
@@ -388,12 +386,9 @@ def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
 
 
 def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
-    """Return the size of each named parameter's gradient and when in backward it is ready, in order of readiness.
+    """Return the size and ready time within backward of the gradients ``names`` of an FSDP unit, earliest first.
 
-    Args:
-        names: Parameters of ``unit`` that are reduced in the same buffer.
-        registered: Whether to include each parameter's position in registration order, which is needed if a step can
-            leave parameters unused.
+    ``registered`` adds each parameter's position in the model, by which DDP orders buckets if some can go unused.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):
@@ -405,9 +400,9 @@ def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: 
 
 
 def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], GradientReadiness]]:
-    """Estimate when in backward each gradient of an FSDP unit is ready, assuming a chain of linear layers.
+    """Estimate the fraction of an FSDP unit's backward after which each gradient is ready, as for a chain of linears.
 
-    Gradients become ready in reverse parameter order, each after a share of backward proportional to its size.
+    Returns ``((parameter index,), readiness)`` pairs, last parameter first. Each takes time in proportion to its size.
     """
     numels = [prod(param.shape) if param.trained else 0 for param in unit.params]
     total = max(1, sum(numels))

@@ -24,19 +24,17 @@ if TYPE_CHECKING:
 
 
 class SegmentPass(NamedTuple):
-    """The forward or backward execution of one segment: a part of an FSDP unit's call that enters no other unit.
+    """One entry of FSDP's forward or backward schedule: a segment of a unit's computation between calls of other units.
 
     Attributes:
         gathers: Units that are all-gathered before the segment runs.
-        forward_flops: Forward FLOPs of the segment.
-        backward_flops: Backward FLOPs of the segment.
         weights: Number of the unit's parameter elements that the segment uses.
         runs: Whether anything is computed. False for a unit that backward skips but whose gradients are still reduced,
             because DDP's buckets cover all trainable parameters.
         completes: In backward, whether the unit's gradients are complete after this segment.
         frees: Whether the unit's unsharded parameters are freed after this segment.
         stretch: Index of the segment in the task's forward segments, or None if ``runs`` is False.
-        forward_operators, backward_operators: The operators of the two passes by kind, or None if unknown.
+        forward_operators, backward_operators: Totals over each pass's matmul and attention kernels, or None if unknown.
     """
 
     unit: UnitLayout
@@ -52,7 +50,7 @@ class SegmentPass(NamedTuple):
     backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
-        """Return this part of a pass with its compute cost multiplied by its FSDP unit's factors in ``scales``."""
+        """Return a copy with its FLOPs scaled by ``scales``: (forward, backward) multipliers by FSDP unit name."""
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
@@ -65,16 +63,16 @@ class SegmentPass(NamedTuple):
 
 
 class PassOrder(NamedTuple):
-    """The order in which one micro-batch's forward and backward run the parts (segments) of the FSDP units."""
+    """FSDP's schedule for one micro-batch: which units forward and backward compute, gather and free, in order."""
 
     forward: tuple[SegmentPass, ...]
     backward: tuple[SegmentPass, ...]
 
 
 def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
-    """Return the forward pass of a model that calls its FSDP units in order, as parts that each stay in one unit.
+    """Return the default forward schedule: the FSDP units one after another, as one entry with its FLOPs per call.
 
-    All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
+    The root unit appears first with no FLOPs and last with all of them, as if it held the embedding and output head.
     """
     segments = [_describe_call(unit, unit.calls) for unit in units if not unit.root for _ in range(unit.calls)]
     for unit in units:
@@ -163,12 +161,15 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
 
 
 def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
-    """Return a pass's operator totals with ``weights`` as the count of weight elements, even of unused experts."""
+    """Return a copy of the kernel statistics ``operators`` with the number of weight elements set to ``weights``."""
     return operators and operators._replace(weights=weights)
 
 
 def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
-    """Return the fraction of an FSDP unit's weights that each part of its forward call uses, in proportion to FLOPs."""
+    """Return for each forward segment the fraction of its FSDP unit's weights that it reads, estimated from FLOPs.
+
+    A segment is the part of a unit's forward between calls of other units. The fractions of one call sum to 1.
+    """
     fractions = [0.0] * len(stretches)
     open_calls: dict[str, list[int]] = {}
     for index, segment in enumerate(stretches):
@@ -183,10 +184,9 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
 
 
 async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype, float8: bool = False) -> None:
-    """Simulate the time of a forward segment (part of an FSDP unit's call), which reads its weights once.
+    """Simulate the compute time of one ``segment`` of an FSDP unit's forward pass, with matmuls in dtype ``format``.
 
-    Args:
-        float8: Whether the matmuls of all units except the root run in float8.
+    With ``float8``, the matmuls of all units except the root are timed in float8.
     """
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
@@ -197,11 +197,10 @@ async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDt
 async def compute_backward(
     worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing, float8: bool = False
 ) -> None:
-    """Simulate the time of backward for part of an FSDP unit's call, which reads weights and writes gradients.
+    """Simulate the compute time of one ``segment`` of an FSDP unit's backward pass, with matmuls in dtype ``format``.
 
-    Args:
-        checkpointing: Activation checkpointing mode, which adds recomputation for every unit except the root.
-        float8: Whether the matmuls of those units run in float8.
+    In all units except the root, activation ``checkpointing`` adds recomputation and ``float8`` times matmuls in
+    float8.
     """
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
@@ -218,7 +217,7 @@ async def compute_backward(
 
 
 def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:
-    """Return the FLOPs and operator totals that activation checkpointing recomputes for part of an FSDP unit's call."""
+    """Return the forward FLOPs that activation checkpointing repeats for ``segment``, and their kernel statistics."""
     share = 0.0 if segment.unit.root else getattr(segment.unit.again, checkpointing)
     flops = share * segment.forward_flops
     if not share or segment.forward_operators is None:

@@ -98,7 +98,7 @@ class Replica(ReplicaEvaluation):
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     def with_transform(self, transform: GradientTransform) -> Replica:
-        """Return a shallow copy that applies the gradient transform ``transform`` before any others, such as DP-SGD."""
+        """Return a shallow copy of this replica with ``transform`` (e.g. DP-SGD) as its first gradient transform."""
         self._initial = None
         other = copy(self)
         other.job = self.job.add_transform(transform, first=True)
@@ -122,7 +122,7 @@ class Replica(ReplicaEvaluation):
         )
 
     def init_optimizers(self, worker: Worker, params: Sequence[Tensor]) -> list[Any]:
-        """Return a fresh optimizer state for each tensor in ``params``, a stack of same-shaped parameter shards."""
+        """Return the initial optimizer state of each parameter group, given its stacked shards in ``params``."""
         return [a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, params, strict=True)]
 
     @uniform
@@ -281,7 +281,10 @@ class Replica(ReplicaEvaluation):
         return {**buffers, **await synchronised(broadcast, self.constants, worker)}
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
-        """Return the shards of trainable parameters that forward modified in place, updated with worker 0's changes."""
+        """Broadcast rank 0's in-place changes to parameters during forward, and return those parameters' new shards.
+
+        ``local`` has this rank's shards, and ``before`` and ``after`` the full parameters around forward, by name.
+        """
         return await broadcast_modified_params(worker, self.bounded, local, before, after)
 
     # -- passes -------------------------------------------------------------------------------------------------------
@@ -309,7 +312,7 @@ class Replica(ReplicaEvaluation):
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
-        """Flatten the gradients into one buffer per reduction, possibly lazily, keyed by the parameters in it."""
+        """Flatten ``gradients`` into buckets to reduce; return each bucket, possibly lazy, keyed by its parameters."""
         return self.reduction.pack(gradients, worker, self.job.precision.reduce)
 
     async def backward(
@@ -376,11 +379,9 @@ class Replica(ReplicaEvaluation):
 
 
 class _StepPasses:
-    """The forward and backward passes of one step, over all of its micro-batches.
+    """Runs forward, backward and gradient reduction for all micro-batches of one training step on one rank.
 
-    Attributes:
-        local: The parameter shards, which change only if forward modifies parameters in place.
-        reduced: The sum of the reduced gradient shards so far.
+    Afterward, ``reduced`` has the accumulated gradient shards and ``local`` the parameter shards, both by name.
     """
 
     def __init__(
@@ -507,11 +508,10 @@ async def update_stacks(
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:
-    """Return the mean loss of the labeled micro-batches (None if there are none), and which parameters were used.
+    """Return the step's training loss (None if no micro-batch had labels), and by name which parameters got gradients.
 
-    Args:
-        means: For each gradient reduction of the step, the mean over workers of the loss, or of a vector of the loss, a
-            used flag per parameter and the number of unlabeled micro-batches.
+    ``means`` has one tensor per gradient sync, averaged over ranks: the loss or, if parameters can go unused, the
+    vector ``[loss, *one used flag per parameter, number of unlabeled micro-batches]``. Otherwise the dict is empty.
     """
     losses = [x[..., 0] for x in means] if job.told else list(means)
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
@@ -530,7 +530,7 @@ def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, 
 
 @dataclass(frozen=True, eq=False)
 class _DirectionalDerivative(GradientTransform):
-    """Replaces the loss by its derivative along ``vector``, whose gradient is the Hessian-vector product."""
+    """Replaces the loss by ``dot(grad(loss), vector)``, so that backward computes the Hessian-vector product."""
 
     task: Task
     vector: Values

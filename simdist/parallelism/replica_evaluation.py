@@ -24,7 +24,7 @@ from simdist.program.state_serialization import iter_tensors
 
 
 class ReplicaEvaluation:
-    """The part of a model replica that validates it, gathers its full parameters and keeps weight averages."""
+    """Base class of ``Replica`` with the methods that compute validation loss, gather parameters and update an EMA."""
 
     job: Job
     layout: Layout
@@ -116,25 +116,28 @@ class ReplicaEvaluation:
         return report
 
     def local(self, state: WorkerState, stacked: Sequence[Tensor]) -> Values:
-        """Return this worker's shard of every parameter by name: those in ``stacked``, and ``state``'s frozen ones."""
+        """Return this rank's parameter shards by name: trained ones from ``stacked``, frozen ones from ``state``."""
         return {**self.layout.unstack(stacked), **state.still}
 
     @uniform
     async def parameters(self, worker: Worker, state: WorkerState) -> Values:
-        """Return the full parameters to evaluate: their moving average if kept, else the optimizer's eval weights."""
+        """All-gather and return the parameters for validation, by name: the EMA or SWA average if one is kept."""
         full = await self.whole(worker, self.get_eval_shards(worker, state))
         for name in [name for name in state.buffers if name in full]:
             full[name] = await worker.mesh.measuring().workers.broadcast(state.buffers[name], 0)
         return full
 
     def get_eval_shards(self, worker: Worker, state: WorkerState) -> Values:
-        """Return this worker's shards to evaluate: the moving average if kept, else the optimizer's eval weights."""
+        """Return this rank's parameter shards for validation, by name: the EMA or SWA average if one is kept."""
         return self.local(state, state.averages or self.evaluated(worker, state))
 
     judged = get_eval_shards  # an alias for compatibility with earlier releases
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
-        """Return the stacked parameter shards to validate: the trained ones, unless the optimizer has eval weights."""
+        """Return each parameter group's stacked shards as after ``optimizer.eval()`` of a schedule-free optimizer.
+
+        For most optimizers, these are just the trained shards.
+        """
         return [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
             for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)
@@ -179,11 +182,10 @@ class ReplicaEvaluation:
         return self.update_average(worker, state, state.averages, step)
 
     def update_average(self, worker: Worker, state: WorkerState, previous: list[Tensor], step: int) -> WorkerState:
-        """Return ``state`` with its EMA or SWA weights set to a blend of the ``previous`` ones and its parameters.
+        """Return ``state`` with a new EMA or SWA average: the ``previous`` average updated with its current weights.
 
-        :meth:`train` already updates the average and records the cost. A schedule that changes the parameters
-        afterwards calls this method with the average from before the step, so that the synchronized parameters are
-        averaged instead.
+        It adds no simulated time, so a method such as local SGD can call it to redo the step's average after it has
+        synchronized the weights.
         """
         job = self.job
         if job.ema is not None:

@@ -59,7 +59,11 @@ async def sum_squared_norm(job: Job) -> None:
 
 
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
-    """Return the tensor-parallel collectives for each part of the model's forward pass that ``segment`` covers."""
+    """Return the tensor-parallel collectives to simulate for ``segment``, a part of an FSDP unit's computation.
+
+    Each item lists the forward and backward collectives of one segment of the model; a pipeline stage can merge several
+    into ``segment``. The list is empty without tensor parallelism.
+    """
     if job.task.tensor_split is None or segment.stretch is None:
         return []
     covered = [segment.stretch] if job.stage is None else job.stage.segments[segment.stretch]

@@ -23,8 +23,7 @@ class Piece:
         shape: The parameter's shape with the sharded dimension moved to the front, as in its shards.
         rows: Rows per shard, including padding.
         synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes replicas.
-        wire: The kind of tensor, which selects its encoding, if the parameter is sent separately from the rest of its
-            unit.
+        wire: ``"vectors"`` for a bias or norm weight that is sent in a separate buffer with its own encoding, or None.
         trained: Whether the parameter requires a gradient.
         reached: Whether the loss ever depends on the parameter.
         dim: The position of the sharded dimension in the model's parameter.
@@ -67,11 +66,11 @@ class Piece:
         return (self.rows, *self.shape[1:])
 
     def count_shards(self, mesh: MeshShape) -> int:
-        """Return the number of workers over which the parameter is sharded, which expert parallelism reduces."""
+        """Return the number of ranks that shard this parameter: the FSDP group size over the expert-parallel degree."""
         return mesh.shards // self.placement.experts
 
     def _get_shard_axis(self, worker: Worker) -> Axis:
-        """Return the mesh axis over which the parameter is sharded."""
+        """Return the process group over which FSDP shards this parameter."""
         return self.placement.restrict_worker(worker).mesh.shards
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
@@ -86,10 +85,11 @@ class Piece:
         return chunks
 
     def _select_chunk(self, x: Tensor, index: int) -> Tensor:
-        """Return flat, padded shard ``index`` of the full ``x``. Padding all of ``x`` would fragment the heap."""
+        """Return FSDP shard number ``index`` of the full parameter ``x``, flattened and zero-padded."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         chunk = flat[..., index * self.size : (index + 1) * self.size]
         missing = self.size - chunk.shape[-1]
+        # Pad only the chunk, since padding all of x would fragment the heap.
         return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
 
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
@@ -111,7 +111,10 @@ class Piece:
         return full.movedim(-len(self.shape), self.dim - len(self.shape)).contiguous() if self.dim else full
 
     def reorder(self, x: Tensor, source: Piece) -> Tensor:
-        """Permute a full parameter that has ``source``'s sharded dimension first to have this layout's first."""
+        """Convert the full parameter ``x`` from the layout ``source`` to this one, which may shard another dimension.
+
+        Each layout stores the parameter with its own sharded dimension first, so this only permutes dimensions.
+        """
         return x.movedim(0, source.dim).movedim(self.dim, 0)
 
     def local(self, chunk: Tensor) -> Tensor:

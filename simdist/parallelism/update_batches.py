@@ -1,8 +1,7 @@
-"""How many stacked parameters an optimizer must update at once, which limits its overlap with the backward pass.
+"""Finds how many same-shape parameters an optimizer must update together, which limits its overlap with backward.
 
-The number is trusted for built-in optimizers, and for classes that set ``count_smallest_batch`` or ``elementwise``
-themselves. Any other subclass may have changed the update that its base class describes, so the inherited number is
-verified by trials: updates of a small stack of random matrices.
+Built-in optimizers, and classes that set ``count_smallest_batch`` or ``elementwise``, are trusted to state the number.
+Any other subclass may have changed the update, so the number it inherits is verified on small random matrices.
 """
 
 from __future__ import annotations
@@ -28,10 +27,9 @@ BatchTest: TypeAlias = Callable[[Trial, int], bool]
 
 
 class SmallestBatch(NamedTuple):
-    """The fewest of a stack of same-shaped parameters that an optimizer can update separately from the rest.
+    """The smallest number of same-shape ``parameters`` that an optimizer can update without the rest of their group.
 
-    Attributes:
-        obstacle: why the optimizer's own, smaller number was rejected, or None if it was accepted.
+    ``obstacle`` explains why the whole group is needed although the optimizer claims fewer; otherwise it is None.
     """
 
     parameters: int
@@ -39,7 +37,10 @@ class SmallestBatch(NamedTuple):
 
 
 def are_independent(trial: Trial, size: int) -> bool:
-    """Test on random stacked parameters whether an optimizer updates each batch of ``size`` regardless of the rest."""
+    """Return whether an optimizer's update of each ``size`` parameters stays the same when the others are perturbed.
+
+    ``trial`` holds the optimizer and a small batch of random parameters to test it on.
+    """
     names = trial.stack.names
     whole = trial.run().updates
     for number, first in enumerate(range(0, len(names), size)):
@@ -52,15 +53,15 @@ def are_independent(trial: Trial, size: int) -> bool:
 
 
 def _disturb_others(kept: Collection[str], factor: float, name: str, x: Tensor) -> Tensor:
-    """Return ``x`` if ``name`` is in ``kept``, else a tensor with other signs, scale and singular values."""
+    """Return parameter ``name``'s tensor ``x`` as is if ``name`` is in ``kept``, else scrambled and scaled."""
     return x if name in kept else factor * x.flip(-1) / torch.arange(1, x.shape[-1] + 1)
 
 
 def are_divisible(trial: Trial, size: int) -> bool:
-    """Test on random stacked parameters whether an optimizer gives the same updates when run on ``size`` at a time.
+    """Return whether an optimizer gives the same updates on ``size`` parameters at a time as on all of them at once.
 
-    This rejects optimizers whose update of one batch reads another, that draw random numbers for the whole stack, or
-    that use the stack's length or a parameter's position in it.
+    ``trial`` holds the optimizer and a small batch of random parameters to test it on. An optimizer fails if its update
+    of a parameter depends on the other parameters, their number or its position among them.
     """
     stack = trial.stack
     whole = trial.run().updates
@@ -72,9 +73,9 @@ def are_divisible(trial: Trial, size: int) -> bool:
 
 
 def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> SmallestBatch:
-    """Return the fewest of the stacked parameters in ``a`` that their optimizer can update separately.
+    """Return the smallest number of parameters of the group ``a`` that its optimizer can update without the others.
 
-    If a user's optimizer only inherits that number, it must pass ``test`` on small matrices, or else all are needed.
+    A number that a user's optimizer only inherits is checked with ``test``; if that fails, the whole group is needed.
     """
     count = a.count_smallest_batch()
     if count >= len(a.parameters) or declares(a.rule, "count_smallest_batch") or declares(a.rule, "elementwise"):
@@ -90,14 +91,17 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Run ``test`` of batch ``size`` on the optimizer ``rule`` with small random parameters; None if it cannot run."""
+    """Return ``test(trial, size)``, where the trial runs the optimizer ``rule`` on a small random version of ``stack``.
+
+    ``size`` is the number of parameters to update at a time. Returns None if the optimizer cannot run at a small size.
+    """
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))
 
 
 @contextmanager
 def preserve_rule(rule: Rule) -> Iterator[None]:
-    """On exit, restore the counters, caches and RNGs that the optimizer ``rule`` keeps in its own attributes."""
+    """Context manager that undoes changes to the optimizer ``rule``'s attributes (counters, caches, RNGs) on exit."""
     with isolate_trials():
         backup = Backup(list(ObjectGraph([rule]).objects.values()))
         try:

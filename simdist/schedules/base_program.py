@@ -1,4 +1,4 @@
-"""Base class for the loop that each worker runs to train a replica: weight averages, evaluation and final model."""
+"""The base class of the per-rank training loops, with their shared validation, EMA and final gathering of the model."""
 
 from __future__ import annotations
 
@@ -17,13 +17,10 @@ from simdist.program.program import Donation, Program, Report
 
 
 class ReplicaProgram(Program):
-    """Base class for a worker's training loop: each step trains its replica, synchronizes, and validates if due.
+    """Base class for a rank's training loop: each step trains its model replica, synchronizes, and validates if due.
 
-    The state is a :class:`WorkerState`, or a named tuple that has one in the field ``trained``.
-
-    Args:
-        job: The job on the full mesh.
-        replica_job: The job of the workers that share an optimizer step, if it is not ``job``.
+    ``job`` describes the whole run. If replicas take local steps, ``replica_job`` describes the ranks that share an
+    optimizer step. The loop's state is a :class:`WorkerState`, or a named tuple with one in the field ``trained``.
     """
 
     #: Whether each replica trains its own parameters, whose mean is the model.
@@ -43,11 +40,11 @@ class ReplicaProgram(Program):
         return trained
 
     def list_model_replicas(self, step: int) -> Sequence[int] | None:
-        """Return the replicas whose parameters are validated and saved as the model after ``step``, or None for all."""
+        """Return the indices of the replicas that form the model to validate and save after ``step``; None for all."""
         return None
 
     def ends_with_update(self, step: int) -> bool:
-        """Return whether the optimizer may update in place in ``step``, because nothing needs the old state later."""
+        """Return whether nothing reads the old weights after the optimizer in ``step``, so it may update in place."""
         return False
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:

@@ -33,7 +33,7 @@ class EveryStep(Schedule):
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 
     def kind(self, step: int) -> None:
-        """Return None for every step: equal values tell a dry run that the steps issue the same operations."""
+        """Return a key that is equal for steps with the same collectives: always None, as all steps here are alike."""
 
     def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:
         return reshard_worker_states(old, new, saved, initial, note)
