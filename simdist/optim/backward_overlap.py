@@ -1,9 +1,9 @@
 """Optimizer updates that start during the backward pass, to overlap their communication with it.
 
 A hook counts how often each parameter's gradient is accumulated. A bucket of parameters starts its update, on its own
-process groups, once its counts reach those of the previous step and the preceding bucket has started. Nothing is
-written before ``step()``, which keeps the results only if no rank has changed an input in the meantime. Otherwise
-``step()`` recomputes the update, so the results never depend on the overlap.
+process groups, once its counts reach those of the previous step and the preceding bucket has started. Weights and state
+are written only in ``optimizer.step()``, which discards and recomputes the update if a gradient, weight or
+hyperparameter has changed on any rank in the meantime, for example by clipping.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class BackwardOverlap:
         self._bucket_of: dict[Tensor, int] = {}
         self._awaited: list[set[Tensor]] = []
         self._started: list[_StartedBucket] = []
-        #: How many exchanges each bucket had in the last overlapped step.
+        #: How many rounds of cross-replica collectives each bucket issued in the last overlapped step.
         self._exchanges: dict[int, int] = {}
         self._encoding: Encoding | None = None
         self._steps = 0
@@ -82,11 +82,10 @@ class BackwardOverlap:
         self._device = torch.device("cpu")
 
     def expect(self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None) -> None:
-        """Set up gradient hooks to start the next optimizer step during backward, assuming it repeats the last one.
+        """Register gradient hooks to start the next optimizer step during backward, assuming it repeats the last one.
 
-        Args:
-            stacks, used: The last step's stacks of same-shaped parameters, and the parameters that had a gradient.
-            encoding: The codecs and compressors for the next step's messages.
+        ``stacks`` are the batches of same-shaped parameters that the last step updated, and ``used`` the parameters
+        that had a gradient. ``encoding`` compresses what the next step sends.
         """
         self._expected = self._arrivals
         self._arrivals = Counter()
@@ -111,7 +110,10 @@ class BackwardOverlap:
         return self._encoding
 
     def catch_up(self) -> None:
-        """Start updating all parameter buckets but the last, as other ranks may have, to keep collectives in order."""
+        """Start the optimizer update of each parameter bucket, except the last, that no gradient hook has started.
+
+        Other ranks may have started these updates during backward, and all ranks must issue the same collectives.
+        """
         while len(self._started) < len(self._stacks) - 1:
             self._start_early()
         wait_for_issuing()
@@ -155,7 +157,11 @@ class BackwardOverlap:
         return grads.keys() == self._bucket_of.keys()
 
     def _detect_changes(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> Tensor:
-        """Return a ``[1]`` tensor, nonzero if an update begun during backward has stale inputs. This does not sync."""
+        """Check whether gradients, weights, state or settings have changed since the update began during backward.
+
+        ``stacks`` (batches of parameters) and ``grads`` are the inputs as ``step()`` sees them. The result is a
+        one-element tensor, 1 if changed and else 0, which avoids a GPU sync.
+        """
         source = self._source()
         assert source is not None
         updates = [update for one in self._started for update in one.program.updates]
@@ -186,10 +192,7 @@ class BackwardOverlap:
 
     @torch.no_grad()
     def _start_early(self) -> None:
-        """Start the next parameter bucket's optimizer update, unless the script has restructured ``param_groups``.
-
-        The script must make such a change on all ranks or none.
-        """
+        """Start the next parameter bucket's update ahead of ``step()``, unless ``param_groups`` was restructured."""
         source = self._source()
         assert source is not None
         if not (self._started or source._can_step([stack for own in self._stacks for stack in own])):
@@ -216,10 +219,10 @@ class BackwardOverlap:
 
 
 def _summarize(program: StepProgram, grads: Mapping[Tensor, Tensor], params: Iterable[Tensor]) -> Tensor:
-    """Return two checksums of each gradient and weight that an update reads during backward; shape ``[2 * tensors]``.
+    """Return checksums of the gradients of ``params``, and of the weights that the optimizer step ``program`` reads.
 
-    Checksums avoid keeping copies. The sum of the bits as integers detects the smallest change. The sum of the values
-    detects changed signs and exponents, which can cancel out when the integer sum wraps around.
+    They reveal changes between backward and ``step()``. The 1-D result has two per tensor: the integer sum of its bits
+    detects the smallest change, and the sum of its values detects sign flips, which can cancel out in the former.
     """
     weights = [to_local(x) for one in program.updates if not one.is_in_place for x in one.stack.params.values()]
     sums = []
@@ -246,9 +249,9 @@ def _remove_hooks(hooks: dict[Tensor, torch.utils.hooks.RemovableHandle]) -> Non
 
 
 def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[AxisGroups]:
-    """Return ``count`` duplicates of each mesh axis's process group. All ranks must call it, as it may create groups.
+    """Return ``count`` mappings like ``groups`` (mesh axis name to process group), each with its own duplicate groups.
 
-    On separate process groups, the collectives of different parameter buckets do not wait for each other.
+    Each parameter bucket uses one, so that buckets do not wait for each other's collectives. All ranks must call this.
     """
     missing = {group: count - len(_COPIES.setdefault(group, [])) for group in groups.values()}
     if max(missing.values()) > 0:
@@ -268,7 +271,7 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
 
 
 def _align_group_counts(groups: AxisGroups, device: torch.device) -> None:
-    """Give all ranks the same number of process groups, from which PyTorch derives a new group's rendezvous name."""
+    """Create dummy process groups until all ranks have equally many, as PyTorch names a new group by that count."""
     own = len(dist.distributed_c10d._world.pg_names)
     largest = torch.tensor(own, device=device)
     for group in groups.values():

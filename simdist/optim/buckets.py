@@ -20,10 +20,10 @@ _LAST_ROLES = ("embedding", "head")
 
 
 def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: int) -> dict[Tensor, int]:
-    """Return each parameter's bucket, from 0 to ``count - 1`` in the order in which backward should complete them.
+    """Assign each parameter to one of ``count`` gradient buckets. Backward is expected to complete bucket 0 first.
 
     Args:
-        groups: Each parameter's index in ``param_groups``, in the order of the model.
+        groups: Maps each parameter, in the order of the model, to the index of its group in ``param_groups``.
         roles: The kind of parameter in each group. An ``embedding`` or ``head`` goes in the last bucket.
     """
     sizes = Counter(groups.values())
@@ -38,9 +38,10 @@ def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: in
 def split_by_bucket(
     stack: ParamStack, parts: Sequence[dict[str, Tensor]], buckets: Mapping[Tensor, int]
 ) -> list[dict[str, Tensor]]:
-    """Subdivide ``parts``, subsets of a stack of same-shaped parameters, by each parameter's gradient bucket.
+    """Split each ``{name: parameter}`` dict in ``parts`` into one dict per gradient bucket, and return all the dicts.
 
-    Parameters that the optimizer must update in one batch stay together, in the latest of their buckets.
+    ``parts`` partition ``stack``, a batch of same-shaped parameters, and ``buckets`` maps a parameter to its bucket
+    index. Parameters that the optimizer cannot update separately stay in one dict.
     """
     if len({buckets[param] for param in stack.params.values()}) == 1:
         return list(parts)

@@ -24,10 +24,10 @@ Groups = Sequence[Mapping[str, Any]]
 
 
 def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]:
-    """Return copies of a checkpoint's ``param_groups`` that hold the live parameters of the ``current`` groups.
+    """Return the ``param_groups`` to load: the ``saved`` groups' hyperparameters with the ``current`` groups' tensors.
 
-    Raises:
-        InputError: If the saved and current groups differ in size or in ``role`` (matrix, embedding, ...).
+    ``rule`` is the optimizer algorithm, which supplies defaults for missing hyperparameters. Raises InputError if the
+    saved and current groups differ in size or in ``role`` (matrix, embedding, ...).
     """
     expected, got = ([(group.get("role"), len(group["params"])) for group in groups] for groups in (current, saved))
     if got != expected:
@@ -41,9 +41,9 @@ def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]
 
 
 def _regroup_stacked(current: Groups, saved: Groups) -> Groups:
-    """Regroup the parameters as in ``saved`` if it differs only in treating expert weights as vectors; else ``[]``.
+    """Rearrange the ``current`` parameter groups to match the ``saved`` ones of a checkpoint from simdist <= 0.4.0.
 
-    Checkpoints of releases up to 0.4.0 put stacked expert weights in a group with ``role="vector"``, not ``"stacked"``.
+    Those releases gave expert weights ``role="vector"``, not ``"stacked"``. Returns ``[]`` for any other mismatch.
     """
     names = [group.get("param_names", ()) for group in saved]
     old = {name: group.get("role") for group, own in zip(saved, names, strict=True) for name in own}
@@ -67,14 +67,13 @@ def select_entries(
     origin: Origin | None,
     exported: ExportedTensors | None,
 ) -> Entries:
-    """Return the part of a checkpoint's per-parameter optimizer state, ``saved``, that this rank should load.
+    """Return this rank's part of a checkpoint's per-parameter optimizer state, ``saved``; raise InputError if absent.
 
     Args:
-        origin: The mesh and rank that wrote ``saved``, if the checkpoint records them.
-        exported: The tensors of the optimizer's last state dict, if any.
-
-    Raises:
-        InputError: If the checkpoint lacks state that this rank needs.
+        targets: The optimizer's parameters, in batches of equal shape.
+        encoding: The optimizer's gradient compression, if any, whose state is selected too.
+        origin: The mesh sizes and the rank that wrote ``saved``, if the checkpoint records them.
+        exported: The tensors of the last ``state_dict()``, to detect those that the loader did not overwrite.
     """
     own = Origin.from_stacks([target.stack for target in targets])
     selected = {param: strip_encoding_state(entry) for param, entry in saved.items()}
@@ -95,8 +94,8 @@ def select_entries(
             selected[param] |= deepcopy(entry)
             # Without an origin, the checkpoint may have had no compressor, which then starts afresh.
             compressed += [] if origin is None else select_rank_keys(entry).values()
-    # Broadcasting a state dict to a different number of shards fills in the rule's residuals, but not the compressor's,
-    # whose keys name the shard.
+    # Broadcasting a state dict to a different number of shards fills in the optimizer's per-replica buffers, but not
+    # the gradient compressor's, whose keys name the shard.
     is_resharded = origin is not None and origin.replicas > 1 and origin.shards != own.shards
     required = [per_rank + compressed, compressed if is_resharded else []]
     if exported is not None and origin != exported.origin and any(map(exported.are_untouched, required)):
@@ -114,7 +113,7 @@ def select_entries(
 
 
 def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> None:
-    """Raise InputError if a loader restored the step count but not the state that the first step creates lazily."""
+    """Raise InputError if ``entry``, parameter ``name``'s loaded state, has a step count but empty lazy buffers."""
     fields = describe_fields(stack)
     counts = [entry.get(field.key) for field in fields if field.kind == "scalar"]
     for field in fields:
@@ -129,9 +128,10 @@ def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> Non
 def _select_rule_state(
     stack: ParamStack, name: str, entry: Mapping[str, Any], origin: Origin, own: Origin
 ) -> dict[str, Any]:
-    """Return this rank's part of one parameter's saved optimizer state.
+    """Return this rank's part of ``entry``, the saved optimizer state of the parameter ``name`` in ``stack``.
 
-    Per-replica buffers, as for error feedback, are averaged if the number of replicas changed or they now share one.
+    ``origin`` and ``own`` are the mesh sizes at save time and now. Per-replica buffers, as for error feedback, are
+    averaged if the number of replicas has changed, or if the replicas now share one buffer.
     """
     fields = describe_fields(stack)
     foreign = select_rank_keys(entry).keys() - {field.key for field in fields}

@@ -29,10 +29,9 @@ T = TypeVar("T")
 
 
 class AxisGroups(dict[str, dist.ProcessGroup]):
-    """The process group of each mesh axis, by name.
+    """A dict from the name of a mesh axis, such as ``replicas`` or ``shards``, to its process group.
 
-    Attributes:
-        sent: The axis name and the bytes sent by this rank, for each collective so far. Several threads may append.
+    ``sent`` logs (axis name, bytes sent by this rank) for each collective so far. Several threads may append to it.
     """
 
     def __init__(self, groups: Mapping[str, dist.ProcessGroup], sent: list[tuple[str, float]] | None = None) -> None:
@@ -41,12 +40,11 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
 
 
 class ProgramRun(Generic[T]):
-    """Driver of a coroutine that awaits collectives. It issues them asynchronously, and can pause while they run.
+    """Runs the coroutine ``program``, executing the collectives that it awaits on the process groups in ``groups``.
 
     Args:
         factor_dtype: The dtype in which low-rank factors are sent and summed, or None for their own dtype.
-        fuses: Whether to fuse the all-gathers that are awaited together on a mesh axis, and such all-reduces by dtype.
-            A process group runs its collectives in turn, so each would otherwise pay the link's latency.
+        fuses: Whether to merge concurrent all-gathers, or all-reduces, on a process group into one, to save latency.
 
     Attributes:
         exchanges: The number of rounds of collectives issued so far between data-parallel replicas.
@@ -68,10 +66,8 @@ class ProgramRun(Generic[T]):
     def advance(self, exchanges: int | None) -> None:
         """Run the coroutine until it has issued ``exchanges`` rounds of collectives between replicas in total.
 
-        The last round is left in flight. With None, the coroutine runs to its end.
-
-        Raises:
-            ProgramError: If it awaits anything but computation, or collectives on axes that have a process group.
+        The last round is left in flight, so that the caller can compute meanwhile. With None, the coroutine runs to its
+        end. Raises ProgramError if it requests an unsupported operation, or a mesh axis without a process group.
         """
         try:
             while self._wait is not None and self.exchanges != exchanges:
@@ -88,7 +84,7 @@ class ProgramRun(Generic[T]):
     def _issue_next_wave(self) -> None:
         assert self._wait is not None
         results = self._wait()
-        self._wait = None  # frees the wave's buffers
+        self._wait = None  # frees the buffers of the completed collectives
         try:
             wave = self._program.send(results)
         except StopIteration as stop:
@@ -100,14 +96,17 @@ class ProgramRun(Generic[T]):
 
 
 def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
-    """Run a coroutine to its end, executing the collectives that it awaits on ``groups``, and return its result."""
+    """Run a coroutine's collectives on ``groups``; return its result. Cast low-rank factors to ``factor_dtype``."""
     return ProgramRun(program, groups, factor_dtype).finish()
 
 
 def _start_wave(
     wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
 ) -> Callable[[], tuple[Tensor | None, ...]]:
-    """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order."""
+    """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order.
+
+    Low-rank factors are sent in ``factor_dtype``, if given. With ``fuses``, compatible collectives are merged into one.
+    """
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
         if not isinstance(request, Compute):  # compute requests only matter to the simulated clock
@@ -134,7 +133,7 @@ class _Message(NamedTuple):
 
     @property
     def is_gathered(self) -> bool:
-        """Whether this collective runs as an all-gather, which an all-reduce between two ranks may also do."""
+        """Whether this collective is an all-gather, or a two-rank all-reduce run as an all-gather and a local sum."""
         request = self.request
         return isinstance(request, AllGather) or (
             isinstance(request, Reduce) and takes_one_hop(request.axis, request.label)
@@ -142,7 +141,7 @@ class _Message(NamedTuple):
 
     @property
     def fusion_key(self) -> Hashable | None:
-        """A value that is equal for messages that can share a collective, or None if this one cannot."""
+        """A key that is equal for collectives that can be merged into a single call; None if this one cannot be."""
         if self.is_gathered:
             return self.request.axis.name, self.sent.device
         return (self.request.axis.name, self.sent.device, self.sent.dtype) if isinstance(self.request, Reduce) else None
@@ -155,7 +154,7 @@ class _Message(NamedTuple):
         return self.sent.nbytes * copies * (size - 1) / size
 
     def finish(self, received: Tensor) -> Tensor:
-        """Convert the raw output ``received`` to the collective's result: cast back, then concatenated or averaged."""
+        """Return the collective's result from its output buffer ``received``: cast, then concatenated or averaged."""
         request = self.request
         if isinstance(request, Reduce) and self.is_gathered:
             received = received[0] + received[1]
@@ -181,7 +180,7 @@ def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtyp
 
 
 def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], list[Tensor]]:
-    """Start one collective for ``messages``, and return a function that waits for the output of each."""
+    """Concatenate ``messages`` and start one async collective; return a function that waits for each one's output."""
     first = messages[0]
     parts = [message.sent for message in messages]
     payload = first.sent
@@ -206,7 +205,7 @@ def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], l
 
 
 def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[Any, Tensor]:
-    """Start an async collective; return its handle and output, which is ``[ranks, ...]`` for gather or all-to-all."""
+    """Start the async collective that ``message`` describes on ``group``; return its work handle and output tensor."""
     request, x = message
     size = request.axis.size
     if isinstance(request, Reduce | Broadcast) and not message.is_gathered:

@@ -57,18 +57,17 @@ class Target(NamedTuple):
 
     @classmethod
     def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
-        """Pair same-shaped parameters with their group's ``role`` and ``lr``; ``stacked`` experts count as matrices."""
+        """Bundle a batch of parameters with its group's ``role`` and ``lr``; role ``stacked`` becomes ``matrix``."""
         return cls(stack, "matrix" if role == "stacked" else role, lr)
 
 
 class Encoding:
-    """An optimizer's message codecs (such as quantizers) and gradient compressor, with state in ``optimizer.state``.
+    """Compresses what an optimizer sends, with stateless codecs (quantizers) and a stateful gradient compressor.
 
     Attributes:
-        step: The step for which :meth:`begin_step` made this copy. It seeds the random numbers of stochastic codecs.
-        purpose: The label that the compressor's messages have in a simulated run. It also seeds those random numbers.
-        interval: Number of training steps per step of this optimizer; more than one for an outer optimizer, as in
-            DiLoCo.
+        step: The number of the current step. It seeds the random numbers of stochastic codecs.
+        purpose: A label for the compressor's collectives, such as ``grad_reduce``. It is also part of that seed.
+        interval: Training steps per step of this optimizer; more than one for an outer optimizer, as in DiLoCo.
 
     Raises:
         InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
@@ -113,7 +112,7 @@ class Encoding:
         return self._method is not None and self._method.whole
 
     def create_state(self, target: Target) -> Entries:
-        """Return the initial step counter and compressor state of each parameter, to store in ``optimizer.state``."""
+        """Return ``{parameter: initial step counter and gradient compressor state}`` for ``target``'s parameters."""
         entries: Entries = {param: {_STEP_KEY: torch.tensor(0)} for param in target.stack.params.values()}
         for param, method, link in self._iter_compressed([target]):
             initial = _initialize(param, method, link)
@@ -123,7 +122,7 @@ class Encoding:
         return entries
 
     def begin_step(self, state: State) -> Encoding:
-        """Return a copy of this object for the next optimizer step. It writes to ``state`` only in :meth:`commit`."""
+        """Return a copy of ``self`` for the next step, which reads compressor state from ``state``, the optimizer's."""
         following = copy(self)
         following.step = read_step(state) + self.interval
         following._entries = state
@@ -136,7 +135,7 @@ class Encoding:
             self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
-        """Raise InputError if a compressor's name pattern matches no parameter; warn about unused compressors."""
+        """Raise InputError if a name pattern in ``compression`` matches no parameter; warn of unused compressors."""
         if self._method is None:
             return
         roles = {name: target.role for target in targets for name in target.stack.params}
@@ -164,7 +163,10 @@ class Encoding:
         return await intercept(program, replace_request, lambda offer: offer)
 
     def list_batches(self, targets: Sequence[Target], grads: Mapping[Tensor, Tensor]) -> list[Batch]:
-        """Return the parameters in ``grads`` to which a compressor applies, in one batch for each compressor."""
+        """Group the parameters that have a gradient in ``grads`` by the compressor that applies to them, if any.
+
+        ``targets`` holds the parameters. Returns one list of ``(parameter, compressor, context)`` per compressor.
+        """
         batches: dict[int, Batch] = {}
         for param, method, link in self._iter_compressed(targets):
             if param in grads:
@@ -211,14 +213,10 @@ class Encoding:
                 yield param, method, link
 
     def select_state(self, targets: Sequence[Target], saved: Entries, is_own: bool) -> Entries:
-        """Return this rank's gradient compressor state from a checkpoint. A compressor without any starts afresh.
+        """Return this rank's gradient compressor state for the parameters in ``targets``, from checkpoint ``saved``.
 
-        Args:
-            is_own: Whether the checkpoint was saved by this rank on this mesh, or does not record its origin.
-
-        Raises:
-            InputError: If a compressor's state belongs to another kind of compressor, or lacks ranks that this one
-                needs.
+        ``is_own`` is False if another rank or mesh is known to have saved it. A compressor without saved state starts
+        afresh. Raises InputError if the state is of another kind of compressor, or a needed rank's state is missing.
         """
         step = read_step(saved)
         selected: Entries = {param: {_STEP_KEY: torch.tensor(step)} for param in saved}
@@ -254,7 +252,11 @@ def strip_encoding_state(entry: Mapping[str, Any]) -> dict[str, Any]:
 def _select_rank(
     found: Mapping[str, Any], initial: Any, method: Aggregation, link: ReductionContext, note: NoteFn
 ) -> Any:
-    """Return this rank's compressor state among the per-rank ones in ``found``, resharded if saved on another mesh."""
+    """Return this rank's gradient compressor state for one parameter, resharded if it was saved on another mesh.
+
+    ``found`` has the saved states by per-rank key, and ``initial`` is a fresh state of the compressor ``method``.
+    ``link`` describes the parameter and the current mesh, and ``note`` is called with warnings about the resharding.
+    """
     mesh = link.worker.mesh
     own = MeshShape(mesh.replicas.size, mesh.shards.size)
     meshes = {MeshShape(*map(int, match.groups())) for match in map(_STATE_KEY.fullmatch, found) if match}

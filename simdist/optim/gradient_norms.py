@@ -14,7 +14,7 @@ from simdist.parallelism.grad_clipping import EPS
 
 
 class Clipping(NamedTuple):
-    """Gradient clipping to the norm ``limit``: of each replica's own gradient if ``is_per_replica``, else the mean."""
+    """Clips the gradient norm to ``limit``, before averaging over replicas if ``is_per_replica`` and else after."""
 
     limit: float
     is_per_replica: bool
@@ -30,9 +30,8 @@ class Clipping(NamedTuple):
 async def compute_norm(stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor], of_mean: bool) -> Tensor:
     """Return the L2 norm of this replica's whole gradient, given this rank's shards of it, in at least float32.
 
-    Args:
-        of_mean: Whether to first average the gradients that stay local to a replica because their optimizer
-            synchronizes the replicas itself. The mean is used only for the norm.
+    ``stacks`` holds the parameters. Optimizers such as Orth-Dion keep each replica's gradient unaveraged; with
+    ``of_mean``, the norm uses the mean of such gradients over the replicas.
     """
     by_axis: dict[str | None, list[Tensor]] = defaultdict(list)
     for stack in stacks:

@@ -29,13 +29,12 @@ from simdist.program import MeshShape
 
 
 class GroupBuilder:
-    """Names an optimizer's parameters, and groups them by role: matrix, stacked, embedding, head or vector.
+    """Builds an optimizer's ``param_groups``, one per parameter role: matrix, stacked, embedding, head or vector.
 
     Attributes:
         names: The name of each parameter in ``param_groups``.
-        is_partition: Whether the optimizer is one rank's part of a ``ZeroRedundancyOptimizer``, which does not allow
-            its parameter groups to be split.
-        needs_ddp_check: Whether parameters were replaced since the last step, so that DDP or FSDP2 may be new.
+        is_partition: Whether the optimizer runs inside a ``ZeroRedundancyOptimizer``, which forbids splitting groups.
+        needs_ddp_check: Whether parameters were replaced since the last step, so DDP or FSDP2 must be looked for again.
     """
 
     #: The group keys that were already warned about. The default is for pickles from earlier releases.
@@ -51,7 +50,7 @@ class GroupBuilder:
         self._unassigned: set[Tensor] = set()
 
     def split(self, rule: Rule, param_group: Mapping[str, Any]) -> list[ParamGroup]:
-        """Split a new parameter group into one per role (matrix, embedding, ...), with a default ``lr`` and decay."""
+        """Split ``param_group`` into one group per kind (matrix, embedding, ...), with default ``lr`` and decay."""
         given = param_group["params"]
         if isinstance(given, set):
             raise InputError("got a set of parameters, whose order differs between ranks; expected a list")
@@ -125,8 +124,7 @@ class GroupBuilder:
     def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
         """Validate ``param_groups`` before a step. Warn once if a matrix optimizer such as Muon has no matrix to train.
 
-        Raises:
-            InputError: If a learning rate or weight decay is invalid, or FSDP1 has flattened the parameters.
+        Raises InputError if a learning rate or weight decay is invalid, or FSDP1 has flattened the parameters.
         """
         check_rates(groups)
         if self._unassigned:
@@ -143,7 +141,7 @@ class GroupBuilder:
             self._expects_matrices = False
 
     def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
-        """Warn once per ``param_groups`` key that has no effect. ``fixed`` has arguments that no group overrides."""
+        """Warn once per key in ``groups`` that the optimizer ignores, such as a constructor-only one in ``fixed``."""
         for key, message in describe_unused_keys(rule, groups, fixed).items():
             if key not in self._reported_keys:
                 warnings.warn(message, stacklevel=1)
@@ -158,7 +156,7 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """Warn and treat a batch of matrices (experts) as a vector if the matrix optimizer rejects its shape."""
+        """If optimizer ``rule`` cannot train ``param`` as a batch of matrices, warn and give it the ``vector`` role."""
         name = self.names[param]
         try:
             shape = tuple(param.shape)

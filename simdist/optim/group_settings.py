@@ -1,4 +1,4 @@
-"""Translation between the keys of ``param_groups`` and the hyperparameters of simdist's optimizer rules."""
+"""Translation between the keys of ``param_groups`` and simdist's optimizer algorithms (``Rule`` objects, like Muon)."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ _NOT_FORWARDED = frozenset({"name", "lr", "weight_decay"})
 
 
 class ParamGroup(dict[str, Any]):
-    """A dict in ``param_groups`` that answers missing keys with the hyperparameters of the optimizer rule ``rule``.
+    """A parameter group dict in which a missing key, such as ``betas``, is read from the optimizer algorithm ``rule``.
 
-    Those hyperparameters are not stored in the dict, because ``torch.distributed.checkpoint`` would then reject
-    checkpoints that lack them.
+    These defaults are not stored, because ``torch.distributed.checkpoint`` would reject checkpoints that lack them.
     """
 
     def __init__(self, entries: Any = (), rule: Rule | None = None) -> None:
@@ -43,7 +42,7 @@ class ParamGroup(dict[str, Any]):
 
 
 def make_rule(rule_class: type[Rule], settings: Mapping[str, Any]) -> Rule:
-    """Create an optimizer rule from its hyperparameters, or raise an InputError that names the invalid one."""
+    """Return the optimizer algorithm ``rule_class(**settings)``, or raise an InputError naming the invalid setting."""
     try:
         return rule_class(**settings)
     except ValidationError as error:
@@ -57,7 +56,10 @@ def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
 
 
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
-    """Return the optimizer rule for a parameter group, with the group's hyperparameters except ``lr`` and decay."""
+    """Return the algorithm that updates a parameter ``group``, such as AdamW for the embeddings if ``rule`` is Muon.
+
+    The group's hyperparameters override the algorithm's, except for ``lr`` and ``weight_decay``.
+    """
     rule = _get_role_rule(rule, group["role"])
     own = {key: group[key] for key in (vars(rule).keys() & group.keys()) - _NOT_FORWARDED}
     if group.get("momentum") is not None and (key := _find_momentum_key(rule)):
@@ -66,7 +68,7 @@ def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
 
 
 def have_same_layout(first: Rule, second: Rule) -> bool:
-    """Return whether two optimizer rules can share state: they differ at most in nonzero betas, momentum or eps."""
+    """Return whether two optimizers' state is interchangeable: they differ only in nonzero betas, momentum or eps."""
 
     def describe(rule: Rule) -> dict[str, Any]:
         return {
@@ -78,7 +80,7 @@ def have_same_layout(first: Rule, second: Rule) -> bool:
 
 
 def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
-    """Raise InputError if ``lr`` or ``weight_decay`` is not a number. As in ``torch.optim``, it may be negative."""
+    """Raise InputError if a parameter group's ``lr`` or ``weight_decay`` is not a number. Negative values pass."""
     for index, group in enumerate(groups):
         for key in ("lr", "weight_decay"):
             try:
@@ -88,12 +90,9 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
 
 
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:
-    """Return a warning message, by key, for each hyperparameter in ``param_groups`` that the optimizer ignores.
+    """Return ``{key: warning}`` for the hyperparameters set in ``groups`` that optimizer ``rule`` uses in no group.
 
-    Scripts and schedulers assign a key in all groups, so a key is reported only if no group uses it.
-
-    Args:
-        fixed: The optimizer's constructor arguments that a group cannot override.
+    ``fixed`` holds the constructor arguments that a group cannot override, such as ``seed``.
     """
     given = {**vars(rule.rule_for("vector")), **vars(rule), **fixed}
     known = (given.keys() | _TORCH_KEYS) - _NOT_FORWARDED

@@ -1,7 +1,7 @@
-"""An optimizer whose replicas train on their own, and take an outer step together at the end of each round.
+"""A DiLoCo-style optimizer: data-parallel replicas take several local steps, and then a joint outer step.
 
-The outer step is that of a second optimizer. Its parameters are the *anchors*, the common weights at the start of the
-round, and its gradients are each replica's change since then.
+The outer step is taken by a second optimizer. Its parameters are the *anchors*, copies of the weights after the last
+outer step, and its gradients are the anchors minus each replica's current weights.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ _STEPS = "local_steps"
 
 
 class OuterLoop(NamedTuple):
-    """Settings of a DiLoCo-style outer step, in which ``rule`` merges the replicas after ``every`` local steps.
+    """Settings of a DiLoCo-style outer optimizer, ``rule``, which merges the replicas after ``every`` local steps.
 
     Attributes:
         wire, compression: The codecs and the compressor for the weight changes and the outer optimizer's messages.
-        compute_matrix_scale: Maps the number of local steps to a factor on an outer matrix optimizer's learning rate.
+        compute_matrix_scale: Maps the local steps so far to an ``lr`` multiplier for an outer optimizer such as Muon.
     """
 
     every: int
@@ -100,7 +100,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
         return {name: param for stack in self._cache.stacks for name, param in stack.params.items()}
 
     def _prepare_outer(self) -> _OuterOptimizer:
-        """Return the outer optimizer, which owns copies of the trained weights and is rebuilt until the first step."""
+        """Return the DiLoCo outer optimizer, after creating it or adding copies of newly trained weights as needed."""
         params = self._get_trained()
         if self._outer is None or not self._local_steps:
             self._anchors = {name: _create_anchor(param) for name, param in params.items()}
@@ -176,7 +176,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
             self._restore_weights(weights)
 
     def _restore_weights(self, weights: Mapping[Tensor, Tensor]) -> None:
-        """Load this replica's saved weights now and before the next forward, as loaders and DDP overwrite them."""
+        """Copy saved ``weights`` into the parameters now, and again before the next forward in case DDP resets them."""
 
         def write(*_: Any) -> None:
             with torch.no_grad():
@@ -201,7 +201,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
 
 
 def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
-    """Return a copy of ``param``, or of ``shard`` in its layout, on a mesh that spans only this replica."""
+    """Return a trainable copy of ``param``, sharded within this replica only. ``shard`` overrides its local values."""
     values = (to_local(param) if shard is None else shard).detach()
     if isinstance(param, DTensor) and find_split_dims(param):
         return distribute_rows(values.to(param.device, param.dtype), param, is_per_replica=True).requires_grad_()
@@ -209,7 +209,7 @@ def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
 
 
 def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
-    """Group the outer optimizer's copies of the weights by the ``role`` that their originals have in ``groups``."""
+    """Return the outer optimizer's ``param_groups``: the weight copies ``anchors``, by their ``role`` in ``groups``."""
     by_role: dict[str, list[tuple[str, Tensor]]] = {}
     for group in groups:
         for name in filter(anchors.__contains__, group["param_names"]):
@@ -218,7 +218,7 @@ def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[s
 
 
 def _read(entry: Mapping[str, Any], key: str, param: Tensor, name: str) -> Tensor:
-    """Return this rank's shard of a saved copy of a parameter. Raise InputError if it is missing or does not fit."""
+    """Return this rank's shard of ``entry[key]``, a saved copy of ``param``. Raise if it is missing or misshapen."""
     if not isinstance(saved := entry.get(key), Tensor):
         raise InputError(
             f"got the state {sorted(entry)} for {name!r}; expected {key!r}. Load the state_dict() that this rank saved "

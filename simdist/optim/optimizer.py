@@ -48,7 +48,7 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 
 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
-    """Base class that runs a simdist optimizer rule, such as Muon, as a ``torch.optim.Optimizer`` under DDP or FSDP2.
+    """Base class that runs ``rule``, an algorithm such as Muon, as a ``torch.optim.Optimizer`` under DDP or FSDP2.
 
     :class:`OrthDion` describes the arguments.
     """
@@ -154,7 +154,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._wrappers.locate()
 
     def _create_overlap(self) -> None:
-        """Let the optimizer communicate during backward, if it has several buckets and nothing prevents it."""
+        """Set up the overlap of the optimizer's communication with backward, if ``buckets > 1`` and it is supported."""
         if (self._cache.buckets or 1) == 1 or self._process_groups.replicas.size == 1:
             return
         if self._encoding is not None and self._encoding.needs_all_gradients:
@@ -184,7 +184,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             raise
 
     def _refresh(self, *, collective: bool = False) -> None:
-        """Bring the internal stacked state in line with edits of ``param_groups``, ``state`` and the parameters."""
+        """Rebuild the batched state after edits of ``param_groups`` or ``state``; may communicate if ``collective``."""
         self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
@@ -194,7 +194,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """Whether ``GradScaler`` leaves skipping to :meth:`step`, because only some replicas may overflow."""
+        """Whether ``GradScaler`` must call :meth:`step` even after an overflow, so that all replicas skip together."""
         # Lightning also reads this flag, and would reject gradient clipping.
         return self._process_groups.replicas.size > 1 and find_calling_scaler() is not None
 
@@ -241,7 +241,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._sent_bytes = groups.collect_sent_bytes()
 
     def _update(self, grads: Mapping[Tensor, Tensor], is_finite: bool, are_averaged: bool) -> None:
-        """Run an optimizer step on the parameters in ``grads``, which has this rank's zero-padded gradient shards."""
+        """Run an optimizer step on the parameters in ``grads``, which has this rank's zero-padded gradient shards.
+
+        ``is_finite`` is False after a ``GradScaler`` overflow, which skips the update. ``are_averaged`` says that DDP
+        or HSDP has already all-reduced the gradients.
+        """
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
         with self._check_step(grads, are_averaged):
@@ -285,7 +289,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @contextmanager
     def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
-        """Around some steps, warn if replicas have equal gradients or unequal weights, or rounding undoes updates."""
+        """Wrap an optimizer step in periodic checks that warn of diverged replicas or of updates lost to rounding.
+
+        It also warns if replicas have equal ``grads``, unless ``are_averaged`` (by DDP or HSDP) explains it in step 1.
+        """
         self._steps += bool(grads)
         is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
         with ExitStack() as checks:
@@ -312,7 +319,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
-        """Return whether these stacks of same-shaped parameters still match ``param_groups``, without communicating."""
+        """Return whether the parameter batches ``stacks`` are still valid after any edits of ``param_groups``."""
         self._builder.follow_edits(self.rule, self.param_groups)
         is_current = self._cache.follow_coefficients(self.rule, self.param_groups, self.state)
         return is_current and set(stacks) <= set(self._cache.stacks)
@@ -401,10 +408,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._consolidated = {param: select_rank_keys(entry) for param, entry in entries.items()}
 
     def merged_state_dict(self) -> dict[str, Any]:
-        """Return a ``state_dict()`` with per-replica buffers, as for error feedback, averaged. All ranks must call it.
+        """Return a ``state_dict()`` in which per-replica buffers, as for error feedback, are averaged over replicas.
 
-        Orth-Dion depends only on their mean, so one replica can save the result, and any number of replicas can resume
-        from it. The losses are the same up to rounding, including that of quantized low-rank factors. A gradient
+        All ranks must call it. Orth-Dion depends only on the buffers' mean, so one replica can save the result, and any
+        number of replicas can resume from it, with the same losses up to rounding and quantization. A gradient
         compressor's state, and optimizer state that cannot be averaged, are gathered from all replicas.
         """
         groups = self._process_groups.by_axis
@@ -444,10 +451,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load this rank's ``state_dict()``, or one that is consolidated or merged, which may be from another mesh.
+        """Load this rank's ``state_dict()``, or one that covers all ranks, which may be from another world size.
 
-        Raises:
-            InputError: If the state belongs to another rank, mesh, optimizer or model. The optimizer is then unchanged.
+        The latter comes from :meth:`consolidate_state_dict` or :meth:`merged_state_dict`. Raises InputError, leaving
+        the optimizer unchanged, if the state belongs to another rank, mesh, optimizer or model.
         """
         # The base class would cast counters and ranks to the dtype of the parameters.
         state_dict = dict(state_dict)
@@ -474,11 +481,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
 
 class RuleOptimizer(RuleOptimizerBase):
-    """Any optimizer rule of :mod:`simdist.optimizers`, or your own, as a ``torch.optim.Optimizer`` for DDP or FSDP2.
+    """Wraps an optimizer algorithm (``rule``) of :mod:`simdist.optimizers`, or your own, as a torch optimizer.
 
     ``RuleOptimizer(model, simdist.optimizers.Muon(lr=0.02))``
 
-    The rule holds the hyperparameters. The other arguments are those of :class:`OrthDion`.
+    It works under DDP and FSDP2. ``rule`` holds the hyperparameters. For the other arguments, see :class:`OrthDion`.
     """
 
 
@@ -514,20 +521,19 @@ class OrthDion(RuleOptimizerBase):
             equal parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
         roles: Maps name patterns to ``matrix``, ``stacked``, ``embedding``, ``head`` or ``vector``, like the setting
             ``workload.roles``. It overrides the groups and the inferred roles.
-        seed: Determines each matrix's initial low-rank basis, together with the matrix's name. Must be equal on all
-            ranks.
+        seed: Determines, with its name, each matrix's initial low-rank basis. Must be equal on all ranks.
         factor_dtype: The dtype in which low-rank factors are sent and summed. None uses that of the parameters.
         find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.
             This costs an all-reduce of four bytes per parameter tensor.
-        wire: Maps ``grads``, ``factors`` and ``statistics`` to codecs, such as ``bf16``. They apply to what the
-            optimizer sends, and not to FSDP's own collectives.
+        wire: The formats in which the optimizer sends ``grads``, low-rank ``factors`` and ``statistics`` (such as
+            norms), as in ``{"grads": "bf16"}``. They do not apply to FSDP's own collectives.
         compression: A gradient compressor or ``{"groups": {...}}``, like a scenario's ``compression.replicas``. It runs
             in ``step()``, after any clipping, and keeps its state in the optimizer's ``state``.
         buckets: Number of parameter buckets, as in ``overlap.policy: dataflow``. Independent messages are sent together
             and, with more than one bucket, during the backward pass. That overlap needs a second copy of the
             error-feedback buffer, and process groups for each bucket. If None, ``step()`` sends the gradients and then
             the factors.
-        one_hop: Whether two replicas average by exchanging their whole payloads, like a scenario's ``mesh.one_hop``.
+        one_hop: Whether exactly two replicas average by swapping whole tensors in one round, not by an all-reduce.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
 
@@ -572,7 +578,7 @@ class OrthDion(RuleOptimizerBase):
 
 @contextmanager
 def _allow_version_counters() -> Iterator[None]:
-    """Disable gradients and exit inference mode, in which trainers may save but tensors have no version counter."""
+    """Enter ``no_grad`` and leave ``inference_mode``, so that tensors created inside have a ``_version`` counter."""
     with torch.inference_mode(False), torch.no_grad():
         yield
 
@@ -580,8 +586,7 @@ def _allow_version_counters() -> Iterator[None]:
 def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf: Tensor, scale: Tensor | None) -> bool:
     """Divide the gradients by this replica's ``GradScaler`` scale, and return whether they are finite on all replicas.
 
-    Args:
-        scale: The loss scale, or None if the script has already unscaled the gradients.
+    ``found_inf`` is this replica's overflow flag. ``scale`` is None if the script has already unscaled the gradients.
     """
     if scale is not None:
         inverse = scale.double().reciprocal().float()
@@ -592,13 +597,10 @@ def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf
 
 
 def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_unused: bool) -> dict[Tensor, Tensor]:
-    """Return this rank's gradient shard of each parameter to update, zero-padded to the same length on all ranks.
+    """Return ``{parameter: this rank's gradient shard}`` for the parameters in ``stacks`` that have a gradient.
 
-    Args:
-        find_unused: Whether the replicas first agree on which parameters have a gradient on any of them.
-
-    Raises:
-        InputError: If a gradient is sparse, or is missing and the other replicas cannot know that.
+    Shards are zero-padded to the same length on all ranks. With ``find_unused``, a gradient that only other replicas
+    have counts as zeros. Raises InputError if a gradient is sparse, or is missing and other replicas cannot know that.
     """
     entries = [(stack, name, param) for stack in stacks for name, param in stack.params.items()]
     used = [param.grad is not None for _, _, param in entries]

@@ -26,7 +26,10 @@ _LATEST: list[Future[None]] = []
 
 
 class OrderedRun:
-    """An optimizer update that issues its collectives from a thread, after earlier ones, on CUDA stream ``lane``."""
+    """Runs the optimizer update ``run`` in a background thread, issuing its collectives after earlier updates' ones.
+
+    On a GPU, ``lane`` is the index of the side CUDA stream to use.
+    """
 
     def __init__(self, run: ProgramRun[Any], device: torch.device, lane: int) -> None:
         self.run = run
@@ -35,7 +38,7 @@ class OrderedRun:
         self._issued: Future[None] = Future()
 
     def start(self, exchanges: int | None) -> None:
-        """Issue the update's first ``exchanges`` rounds of cross-replica collectives (None: all) from a new thread."""
+        """Start a thread that runs the update for ``exchanges`` rounds of cross-replica collectives (None: all)."""
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
         previous = [*_LATEST]
@@ -81,5 +84,5 @@ def _get_stream(device: torch.device, lane: int) -> torch.cuda.Stream:
 
 @cache
 def _wait_at_exit() -> None:
-    """Make exit wait for the last update thread: one that returns from torch during shutdown aborts the process."""
+    """Register an ``atexit`` wait for the background update thread, which could abort the process at shutdown."""
     atexit.register(lambda: wait(_LATEST, _EXIT_SECONDS))

@@ -25,7 +25,7 @@ class ParamInfo(NamedTuple):
 
     @classmethod
     def from_param(cls, name: str, param: Tensor, role: str) -> ParamInfo:
-        """Describe ``param``, flattened to at most 2-D unless ``role`` is ``stacked`` (a batch of matrices)."""
+        """Return ``param``'s name, role and shape, flattened to at most 2-D unless it is a ``stacked`` matrix batch."""
         shape = tuple(param.shape) or (1,)
         if role == "stacked":
             return cls(name, shape, "matrix")
@@ -43,7 +43,7 @@ def find_split_dims(x: DTensor) -> list[int]:
 
 
 def pad_rows(x: Tensor, rows: int) -> Tensor:
-    """Append zeros along dimension 0, because FSDP2's last shards can be shorter than the others, or empty."""
+    """Pad ``x`` with zeros along dimension 0 to length ``rows``, as FSDP2's last shards can be shorter or empty."""
     return x if len(x) == rows else torch.cat([x, x.new_zeros((rows - len(x), *x.shape[1:]))])
 
 
@@ -79,7 +79,7 @@ class ParamStack:
         self.state: Any = assignment.rule.init(assignment.stack, self.stack_params(), self.rule_worker)
 
     def __getstate__(self) -> dict[str, Any]:
-        # A worker cannot be pickled, so the stack's owner creates another from ``shard_axis``.
+        # The handle for collectives cannot be pickled, so StackCache creates another from ``shard_axis``.
         return {key: value for key, value in vars(self).items() if key != "worker"}
 
     @property
@@ -89,7 +89,7 @@ class ParamStack:
 
     @property
     def rule_worker(self) -> Worker:
-        """The handle through which the optimizer rule communicates; limited to this replica if each steps alone."""
+        """The handle on which the optimizer runs collectives. It excludes other replicas if each steps on its own."""
         return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
@@ -99,7 +99,7 @@ class ParamStack:
         return stack.mesh.replicas > 1 and self.assignment.rule.syncs_replicas(stack.shape, stack.mesh)
 
     def read_formats(self) -> dict[str, tuple[object, ...]]:
-        """Return the properties of each parameter that ``module.to`` or an assignment to ``data`` can change."""
+        """Return ``{name: (is DTensor, shape, dtype, device)}`` for the parameters, to detect casts and moves."""
         return {name: (isinstance(x, DTensor), x.shape, x.dtype, x.device) for name, x in self.params.items()}
 
     def to_shard(self, x: Tensor) -> Tensor:
@@ -125,7 +125,7 @@ class ParamStack:
 
 
 class UpdateSettings(NamedTuple):
-    """A parameter group's optimizer rule, ``lr`` and weight decay for one step. ``negates`` is for ``maximize``."""
+    """One step's optimizer algorithm, learning rate and weight decay. ``negates`` flips gradients for ``maximize``."""
 
     rule: Rule
     lr: float

@@ -33,12 +33,11 @@ ONE_FILE_HINT = (
 
 
 class _Field(NamedTuple):
-    """How one field of the batched optimizer state of same-shaped parameters is stored in ``optimizer.state``.
+    """How the optimizer state field ``name``, such as a momentum buffer, is stored in ``optimizer.state[param][key]``.
 
     Attributes:
-        kind: A ``rows`` field has one tensor per parameter, sharded like the parameter, and a ``shared`` field has one
-            that is equal on all shards. A ``scalar`` is repeated for every parameter. An ``opaque`` field cannot be
-            split, and is stored with the first of the parameters.
+        kind: ``rows`` is a tensor sharded like the parameter, ``shared`` one that is equal on all shards, ``scalar`` a
+            value like a step count, and ``opaque`` the indivisible state of several parameters, stored with the first.
         averages: Whether the replicas' values differ, but may all be replaced by their mean.
     """
 
@@ -49,7 +48,7 @@ class _Field(NamedTuple):
 
 
 def describe_fields(stack: ParamStack) -> list[_Field]:
-    """Return the key in ``optimizer.state`` and the sharding of each field of these parameters' optimizer state."""
+    """Return the name, ``optimizer.state`` key and sharding of each state field (such as momentum) of ``stack``."""
     a = stack.assignment
     mesh = stack.worker.mesh
     layouts = a.rule.describe_state()
@@ -74,16 +73,15 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
-    """Return the optimizer state fields, such as error feedback, that differ by replica if gradients do."""
+    """Return the optimizer state fields, such as error feedback, in which each replica accumulates its own values."""
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
 
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Split the batched optimizer state of same-shaped parameters into per-parameter views, with any shard padding.
+    """Split the batched optimizer state of same-shaped parameters into ``{parameter: {key: view}}``, with any padding.
 
-    Args:
-        means: State fields averaged over the replicas, by name, to return instead of this replica's own values.
+    ``means`` maps field names to their averages over the replicas, which then replace this replica's own values.
     """
     states: dict[Tensor, dict[str, Any]] = {param: {} for param in stack.params.values()}
     for name, key, kind, _ in describe_fields(stack):
@@ -96,14 +94,17 @@ def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) ->
             continue
         if kind != "scalar" and stack.assignment.whole:
             x = x[: len(stack.assignment.stack.names)].unflatten(0, (len(states), stack.rows, -1))
-        # The stack may end with padding entries.
+        # The batch dimension may be padded beyond the last parameter.
         for state, entry in zip(states.values(), repeat(x) if kind == "scalar" else x.unbind(), strict=False):
             state[key] = entry
     return states
 
 
 def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Return each parameter's optimizer state for a checkpoint: sharded fields as DTensor copies, others as views."""
+    """Return ``{parameter: optimizer state}`` of a batch of parameters for a checkpoint, with shards as DTensors.
+
+    ``means`` maps field names to their averages over the replicas, which then replace this replica's own values.
+    """
     states = split_state(stack, means)
     if stack.worker.mesh.shards.size == 1:
         return states
@@ -122,7 +123,10 @@ async def average_state(stack: ParamStack) -> dict[str, Tensor]:
 
 
 def distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
-    """Return the padded shard ``x`` as a DTensor whose rows are sharded like those of ``param``."""
+    """Return a copy of the local shard ``x``, without its padding, as a DTensor sharded along dim 0 like ``param``.
+
+    With ``is_per_replica``, the DTensor's mesh omits HSDP's replicate dimension, so each replica keeps its own values.
+    """
     assert isinstance(param, DTensor)
     mesh = param.device_mesh
     placements = param.placements
@@ -137,11 +141,7 @@ def distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
 
 
 def to_own_rows(x: Tensor, param: Tensor) -> Tensor:
-    """Return this rank's rows of a saved tensor, which may be sharded like ``param`` or have all of its rows.
-
-    Raises:
-        InputError: If it is another rank's shard.
-    """
+    """Return this rank's dim-0 shard of ``x``, saved whole or sharded like ``param``. Reject another rank's shard."""
     index, count = _locate_shard(param)
     if (saved := _locate_shard(x)) not in ((0, 1), (index, count)):
         raise InputError(
@@ -155,18 +155,14 @@ def to_own_rows(x: Tensor, param: Tensor) -> Tensor:
 
 
 def _locate_shard(x: Tensor) -> tuple[int, int]:
-    """Return the index of the local shard and the number of shards. A loaded DTensor reports the saving rank's."""
+    """Return (shard index, number of shards) of the DTensor ``x`` on the rank that created it; (0, 1) if unsharded."""
     if isinstance(x, DTensor) and (dims := find_split_dims(x)) and (position := x.device_mesh.get_coordinate()):
         return position[dims[0]], x.device_mesh.size(dims[0])
     return 0, 1
 
 
 def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> Any:
-    """Return the batched optimizer state of a stack of same-shaped parameters, copied from their states in ``saved``.
-
-    Raises:
-        InputError: If a field is missing, belongs to another rank or has the wrong shape.
-    """
+    """Return the ``saved`` optimizer states of ``stack``'s parameters as batched tensors. Raise if they do not fit."""
     values = {}
     for field in describe_fields(stack):
         like = getattr(stack.state, field.name)

@@ -1,4 +1,4 @@
-"""The mapping of a script's process groups to the mesh axes ``replicas`` and ``shards``."""
+"""The process groups that an optimizer uses, by mesh axis: ``replicas`` (DDP or HSDP copies) and ``shards`` (FSDP)."""
 
 from __future__ import annotations
 
@@ -30,10 +30,9 @@ class ProcessGroups:
 
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
-        replicas: The data-parallel mesh axis that the optimizer synchronizes. Its size is one if gradients arrive
-            averaged.
+        replicas: The data-parallel mesh axis that the optimizer synchronizes; of size one if gradients arrive averaged.
         is_local: Whether the replicas keep their own gradients, and only an outer optimizer synchronizes them.
-        by_axis: The process group of each axis, by name.
+        by_axis: The process group of each mesh axis (``replicas``, ``shards``), by name.
         hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
 
@@ -75,7 +74,7 @@ class ProcessGroups:
         return copy
 
     def require_replicas(self, key: str) -> None:
-        """Raise InputError if the argument ``key`` is given to a multi-rank optimizer without a replica group."""
+        """Raise InputError if the optimizer option named ``key`` is used without ``replicas=`` at world size > 1."""
         self._required_key = key
         if not dist.is_initialized():
             self._waiting_key = key
@@ -96,7 +95,7 @@ class ProcessGroups:
         self._waiting_key = None
 
     def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
-        """Make ``group`` the data-parallel replica group. Raise InputError if it is None and an argument needs one."""
+        """Set the data-parallel process group. Raise InputError for None if an option like ``buckets`` needs one."""
         self.by_axis.pop("replicas", None)
         if group is not None:
             self.by_axis["replicas"] = group
@@ -120,10 +119,9 @@ class ProcessGroups:
         return any(getattr(group, "has_placeholders", False) for group in self.by_axis.values())
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
-        """Register the process group that shards dimension 0 of ``param``; return its axis name, or None if unsharded.
+        """Register the process group that shards dim 0 of ``param``; return its mesh axis name, or None if unsharded.
 
-        Raises:
-            InputError: If it is sharded in any other way, or its mesh includes other replicas.
+        Raises InputError if ``param`` is sharded in another way, or FSDP already reduces it over the replicas.
         """
         if not isinstance(param, DTensor):
             return None
@@ -156,7 +154,7 @@ class ProcessGroups:
         return axis
 
     def make_worker(self, shard_axis: str | None, seed: int) -> Worker:
-        """Return the handle through which an optimizer rule runs collectives over the replicas and ``shard_axis``."""
+        """Return a handle for collectives over the replicas and the FSDP axis ``shard_axis``. ``seed`` is for RNGs."""
         replicas = self.replicas
         shards = Axis.from_rank("shards", 1, 0) if shard_axis is None else self._make_axis(shard_axis)
         assert replicas.index is not None
@@ -192,7 +190,7 @@ class ProcessGroups:
 
 
 def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
-    """Return the process group of the ranks that hold copies of a model without a DDP wrapper."""
+    """Return the data-parallel group of a model without DDP: HSDP's replicate group, None for FSDP, else the world."""
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)
     return dist.group.WORLD

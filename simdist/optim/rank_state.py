@@ -1,9 +1,8 @@
-"""The optimizer state that differs between ranks, whose checkpoint keys name the rank, as in ``buffer@replica1``.
+"""Checkpointing of optimizer state that differs between ranks, under keys that name the rank, like ``buffer@replica1``.
 
-``torch.distributed.checkpoint`` loads only into keys and shapes that a checkpoint has. A new key, or a tensor with a
-dimension for the replicas, would therefore make earlier checkpoints unloadable. The mesh on which a state was saved is
-instead appended to a value that every loader restores, the last parameter group's ``role`` string, as in
-``head@replicas2@shards4@rank0``.
+A state dict also records the mesh and rank that saved it, as a suffix of the last parameter group's ``role`` string:
+``head@replicas2@shards4@rank0``. A new key for this would make older checkpoints unloadable, because
+``torch.distributed.checkpoint`` requires a checkpoint to have every key and shape that it loads into.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class Origin(NamedTuple):
 
     @classmethod
     def from_stacks(cls, stacks: Sequence[ParamStack], is_complete: bool = False) -> Origin:
-        """Return the mesh sizes of these parameters with this rank's number, which is None if ``is_complete``."""
+        """Return the parameters' numbers of replicas and shards, and this rank (None if saving all ranks' state)."""
         meshes = [stack.worker.mesh for stack in stacks]
         replicas = max((mesh.replicas.size for mesh in meshes), default=1)
         shards = max((mesh.shards.size for mesh in meshes), default=1)
@@ -48,7 +47,7 @@ class Origin(NamedTuple):
 
 
 def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], Origin | None]:
-    """Strip the saving mesh and rank from the ``role`` strings of saved ``param_groups``; return both separately."""
+    """Return (``groups`` without the ``@replicas2@shards4@rank0`` suffix of their ``role``, the parsed suffix)."""
     plain = list(groups)
     origin = None
     for index, group in enumerate(groups):
@@ -64,11 +63,10 @@ def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
-    """Gather each parameter's rank-specific optimizer state over ``group``, to all ranks or only to its first.
+    """Return ``entries``, the per-parameter optimizer state, with the rank-specific keys of all ranks in ``group``.
 
-    Args:
-        over_shards: Whether the group's ranks are FSDP shards (keys with ``@shard``) or replicas (keys with
-            ``@replica``).
+    The keys with ``@shard`` are gathered if ``over_shards``, and otherwise those with ``@replica``. Unless ``to_all``,
+    only the group's first rank receives them.
     """
     marker = "@shard" if over_shards else "@replica"
     own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
@@ -92,12 +90,10 @@ def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: b
 
 
 class ExportedTensors:
-    """The tensors of the last ``state_dict()``, to tell whether a loader has passed them back untouched.
+    """Remembers the tensors of the last ``state_dict()``, to tell whether a checkpoint loader has overwritten them.
 
-    PyTorch's loaders start from the optimizer's own state dict, and keep what the checkpoint does not overwrite.
-
-    Attributes:
-        origin: The saving mesh and rank that this state dict records, if any.
+    PyTorch's loaders start from the optimizer's own state dict, and silently keep what the checkpoint lacks. ``origin``
+    is the mesh and rank that this state dict records, if any.
     """
 
     def __init__(self, entries: Entries, origin: Origin | None) -> None:
@@ -107,7 +103,7 @@ class ExportedTensors:
         self._devices = {x.device for x in tensors if x.ndim}
 
     def are_untouched(self, values: Iterable[Any]) -> bool:
-        """Return whether ``values`` has tensors, all as the last ``state_dict()`` left them, and so not loaded."""
+        """Return whether ``values`` has tensors, and no checkpoint loader has written to any since ``state_dict()``."""
         tensors = [x for x in map(to_local, iter_tensors(list(values))) if x.ndim and x.numel()]
         return bool(tensors) and all(map(self._is_untouched, tensors))
 

@@ -35,7 +35,7 @@ Wrapper: TypeAlias = Any
 
 @dataclass
 class _Reduction:
-    """Whether a DDP or FSDP2 wrapper's gradient all-reduce is suspended. ``hybrid`` is FSDP2's original mesh info."""
+    """Records whether DDP's or HSDP's gradient all-reduce is suspended, and the HSDP mesh info to restore later."""
 
     replicas: dist.ProcessGroup
     hybrid: HSDPMeshInfo | None = None
@@ -51,7 +51,7 @@ _AVERAGING_OPTIMIZERS: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
 def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
-    """Declare that ``optimizer`` takes each replica's own gradients. Other optimizers get averaged gradients."""
+    """Mark ``optimizer`` as averaging gradients itself, so that its steps leave DDP's or HSDP's all-reduce off."""
     _AVERAGING_OPTIMIZERS.add(optimizer)
     _watch_optimizer_steps()
 
@@ -59,8 +59,7 @@ def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
 def suspend_reduction(wrapper: Wrapper) -> bool:
     """Stop DDP or FSDP2 from averaging gradients over replicas, and return whether it was averaging until now.
 
-    Raises:
-        RuntimeError: If the script has given DDP a communication hook of its own.
+    ``wrapper`` is a DDP module or an ``FSDPParamGroup``. Raises RuntimeError if DDP already has a communication hook.
     """
     if wrapper not in _REDUCTIONS and isinstance(wrapper, DistributedDataParallel):
         # Unlike no_sync, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
@@ -164,7 +163,10 @@ def find_fsdp_replicas(module: nn.Module) -> dict[Wrapper, dist.ProcessGroup]:
 
 
 def require_parameters(members: Iterable[tuple[str, Tensor]], params: Collection[Tensor], wrapper: str) -> None:
-    """Raise InputError if the optimizer's ``params`` lack a trainable DDP or HSDP parameter, which would diverge."""
+    """Raise InputError if a trainable ``(name, parameter)`` in ``members`` is missing from the optimizer's ``params``.
+
+    Its gradient would never be averaged. ``wrapper`` names the module in the message, such as ``"a DDP module"``.
+    """
     for name, param in members:
         if param.requires_grad and param not in params:
             raise InputError(

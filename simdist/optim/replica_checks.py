@@ -21,7 +21,7 @@ _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether optimizer step ``count`` runs the periodic sanity checks: 1, 2, 4, ... and then every 1,024th."""
+    """Return whether to run the sanity checks in step ``count``: true at powers of two and multiples of 1,024."""
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
 
 
@@ -32,14 +32,17 @@ def take_sample(x: Tensor) -> Tensor:
 
 
 def compute_checksum(tensors: Collection[Tensor]) -> int:
-    """Return a device-independent checksum of samples of the local shards. It is zero if all samples are zero."""
+    """Return a device-independent checksum of sampled elements of this rank's ``tensors``; 0 if those are all zero."""
     sums = [take_sample(x).view(torch.int16).sum() for x in tensors]
     return int(torch.stack([one.to(sums[0].device) for one in sums]).sum())
 
 
 @contextmanager
 def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterator[None]:
-    """Warn if the next replica's gradients have the same checksum. The body must run a collective over ``replicas``."""
+    """Context manager that warns if the next rank in ``replicas`` has the same gradient ``checksum`` as this rank.
+
+    That suggests that the gradients were already averaged. The ``with`` body must run a collective over ``replicas``.
+    """
     is_equal = _publish("gradients", checksum, replicas)
     yield
     if checksum and is_equal():
@@ -53,7 +56,10 @@ def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterat
 
 @contextmanager
 def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) -> Iterator[None]:
-    """Warn if the next replica's weights have another checksum. The body must run a collective over ``replicas``."""
+    """Context manager that warns if the next rank in ``replicas`` has another weight ``checksum`` in step ``count``.
+
+    The ``with`` body must run a collective over ``replicas``, so that both ranks have published their checksums.
+    """
     is_equal = _publish("weights", checksum, replicas)
     yield
     if is_equal() is not False:
@@ -68,10 +74,9 @@ def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) 
 
 
 def _publish(topic: str, checksum: int, replicas: dist.ProcessGroup) -> Callable[[], bool | None]:
-    """Store this rank's checksum, and return a function that tells whether the next replica's is equal.
+    """Write ``checksum`` under ``topic`` to the key-value store of the process group ``replicas``.
 
-    The function returns None if the next replica has not yet stored its checksum. A collective between the two calls
-    rules that out.
+    Returns a function that tells whether the next rank's checksum is equal, or None if that is not yet written.
     """
     store = dist.distributed_c10d._get_process_group_store(replicas)
     own = replicas.rank()

@@ -28,7 +28,7 @@ _PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
 
 
 def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
-    """Warn if the module's next training forward contradicts the guessed parameter kinds (matrix, head, ...)."""
+    """Add a one-time forward hook that warns if a guess in ``estimates``, like ``{"fc.weight": "head"}``, is wrong."""
     cancel_role_check(module)
     inner = unwrap_module(module)
     if estimates and not isinstance(inner, torch.jit.ScriptModule):

@@ -1,4 +1,4 @@
-"""Names and roles (matrix, embedding, head, ...) of an optimizer's parameters. The role selects the update rule."""
+"""Names and roles (matrix, embedding, head, ...) of parameters. A role selects the optimizer, such as Muon or AdamW."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 
 
 def unwrap_module(module: nn.Module) -> nn.Module:
-    """Return the model inside DDP, and inside a ``torch.compile`` around that."""
+    """Strip an outer ``torch.compile`` wrapper and then a DDP wrapper from ``module``, where present."""
     module = getattr(module, "_orig_mod", module)
     return module.module if isinstance(module, DistributedDataParallel) else module
 
 
 def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
-    """Return the parameters under their names without wrapper prefixes, because the names seed random streams."""
+    """Return ``named_parameters()`` without the prefixes of DDP, ``torch.compile`` and activation checkpointing."""
     return [(_WRAPPERS.sub("", name), param) for name, param in unwrap_module(module).named_parameters()]
 
 
@@ -41,10 +41,9 @@ def choose_name(name: str | None, taken: Collection[str]) -> str:
 
 
 def rename_parameters(groups: Sequence[dict[str, Any]], old: Mapping[Tensor, str]) -> dict[Tensor, str]:
-    """Return each parameter's name after a script has edited ``param_groups``. A replacement inherits the old name.
+    """Return ``{parameter: name}`` for the edited ``param_groups`` in ``groups``, given the ``old`` names.
 
-    Raises:
-        InputError: If a parameter is not a tensor, or appears twice.
+    A tensor that replaced another inherits its name. Raises InputError for a non-tensor or a duplicate.
     """
     names: dict[Tensor, str] = {}
     taken = {old[param] for group in groups for param in group["params"] if param in old}
@@ -73,10 +72,10 @@ def infer_roles(module: nn.Module) -> dict[Tensor, str]:
 
 
 def choose_role(name: str, param: Tensor, patterns: Mapping[str, str], default: str | None) -> str:
-    """Return a parameter's role (matrix, head, ...): by the last matching pattern, else ``default``, else by shape.
+    """Return a parameter's role (matrix, head, ...): from ``patterns``, else ``default``, else by its shape.
 
-    Raises:
-        InputError: If the role is unknown or needs more dimensions than the parameter has.
+    ``patterns`` maps globs to roles, and the last that matches ``name`` wins. Raises InputError if the role is unknown
+    or needs more dimensions than ``param`` has.
     """
     matches = [role for pattern, role in patterns.items() if fnmatchcase(name, pattern)]
     role = matches[-1] if matches else default or ("matrix" if param.ndim > 1 else "vector")

@@ -17,10 +17,8 @@ from simdist.optim.replica_checks import take_sample
 def check_updates_survive(groups: Sequence[Mapping[str, Any]], reported: set[str]) -> Iterator[None]:
     """Warn if the enclosed optimizer step leaves most of a group's 16-bit weights unchanged despite a gradient.
 
-    A group is checked only near its peak learning rate, because a schedule begins and ends with tiny updates.
-
-    Args:
-        reported: The ``role`` values of the groups that were already warned about. Updated in place.
+    A parameter group is checked only near its peak learning rate, because a schedule begins and ends with tiny updates.
+    ``reported`` has the ``role`` values of the groups that were already warned about, and is updated in place.
     """
     before = {
         index: [(x, take_sample(x)) for x in group["params"] if x.element_size() == 2 and x.grad is not None]

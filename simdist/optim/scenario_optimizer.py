@@ -99,7 +99,7 @@ def build_optimizer(
 
 
 def _describe_job(scenario: Scenario) -> Job:
-    """Return the scenario's optimizer, mesh and learning rate settings as a ``Job`` that has no model or data."""
+    """Return a simulated run's optimizer, mesh and learning rate settings as a ``Job`` config without model or data."""
     batch = getattr(scenario.workload, "batch", None)
     if scenario.lr_schedule.scaling != "none" and not isinstance(batch, int):
         raise InputError(
@@ -146,7 +146,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
 
 
 def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
-    """Split the optimizer's ``param_groups`` in place, so that each parameter gets the decay set for its name."""
+    """Split the optimizer's ``param_groups`` in place to apply the per-name weight decays of the config ``job``."""
     groups: list[dict[str, Any]] = []
     for group in optimizer.param_groups:
         by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)
@@ -160,5 +160,5 @@ def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
 
 
 def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -> float:
-    """Return the learning rate factor after ``step`` steps. It keeps its final value beyond ``steps``."""
+    """Return ``LambdaLR``'s multiplier at ``step`` of the schedule ``rates``, which is constant after ``steps``."""
     return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)

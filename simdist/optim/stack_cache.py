@@ -36,10 +36,10 @@ class _Layout(NamedTuple):
 
 
 class StackCache:
-    """An optimizer's stacks of same-shaped parameters, with their state. A method that raises changes neither.
+    """Holds an optimizer's parameters in batches of equal shape (stacks), rebuilt atomically when the groups change.
 
     Attributes:
-        views: The stacks with their views in ``optimizer.state``, in the same order on all ranks.
+        views: Each stack with the per-parameter views of its state, in the same order on all ranks.
         buckets: The number of gradient buckets among which the stacks are divided, if any.
     """
 
@@ -75,11 +75,11 @@ class StackCache:
         return [views.stack for views in self.views]
 
     def get_rule(self, stack: ParamStack) -> Rule:
-        """Return the optimizer rule for the parameter group of ``stack``, with its current momentum, betas and eps."""
+        """Return the optimizer algorithm, such as AdamW, that updates ``stack``, with its current hyperparameters."""
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Adopt new momentum, betas or eps from ``groups``; return False instead if parameters must be restacked."""
+        """Apply edits of momentum, betas or eps in ``groups``; return False instead if other edits need a rebuild."""
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
         if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):
@@ -88,10 +88,10 @@ class StackCache:
 
     @torch.no_grad()
     def refresh(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State, collective: bool) -> None:
-        """Batch same-shaped parameters into stacks, redoing those whose parameters, settings or state have changed.
+        """Rebuild the batches of same-shaped parameters that are outdated by edits of ``groups`` or ``state``.
 
-        Args:
-            collective: Whether all ranks make this call, so that it may communicate.
+        These are the optimizer's ``param_groups`` and ``state``, and ``rule`` is its algorithm. Pass
+        ``collective=True`` only if all ranks make this call, because it may then communicate.
         """
         layout = self._read_layout(rule, groups, state)
         kept = [views for views in self.views if self._suits(views.stack, layout) and not views.is_edited(state)]
@@ -134,10 +134,10 @@ class StackCache:
         select: Callable[[Sequence[Target]], State],
         state: State,
     ) -> None:
-        """Rebuild the stacks of same-shaped parameters from a checkpoint, and put its optimizer state in ``state``.
+        """Rebuild the batches of same-shaped parameters in ``groups`` from a checkpoint's optimizer state, ``saved``.
 
-        Args:
-            select: Returns this rank's part of ``saved``, given the stacks that the groups define.
+        ``rule`` is the optimizer algorithm. ``select`` takes the new batches and returns this rank's part of ``saved``,
+        which then replaces the contents of ``state``, the live ``optimizer.state``.
         """
         layout = self._read_layout(rule, groups, saved)
         wholes = list(self._iter_whole_stacks(layout, [], saved))
@@ -171,7 +171,11 @@ class StackCache:
         )
 
     def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:
-        """Batch the parameters not in ``kept`` by group, shape, dtype and sharding; yield each with initial state."""
+        """Yield batches of the parameters with equal group, shape, dtype and sharding, with fresh optimizer state.
+
+        ``layout`` lists the trained parameters, and those already batched in ``kept`` are skipped. ``saved``, the
+        per-parameter state, is only validated.
+        """
         stacked = {param for views in kept for param in views.stack.params.values()}
         alike: dict[tuple[int, str | None, torch.dtype, torch.device], dict[str, Tensor]] = defaultdict(dict)
         for param, index in layout.groups.items():
@@ -195,7 +199,11 @@ class StackCache:
     def _make_views(
         self, layout: _Layout, wholes: Iterable[ParamStack], saved: State, previous: Mapping[Tensor, StateViews]
     ) -> Iterator[StateViews]:
-        """Split stacks of same-shaped parameters by saved step count and bucket; yield views of each part's state."""
+        """Split the parameter batches ``wholes`` further, and yield each part with per-parameter views of its state.
+
+        Parameters are separated if they differ in gradient bucket, in their step count in the state ``saved``, or in
+        the batch that they were in before, which ``previous`` gives.
+        """
         buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for whole in wholes:
             parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)

@@ -24,15 +24,13 @@ def runs_asynchronously(x: Tensor) -> bool:
 class StackUpdate:
     """One optimizer step for a stack of same-shaped parameters, of which only those in ``used`` have a gradient.
 
-    Args:
-        is_early: Whether the step starts during backward and may be abandoned, so that nothing may change before
-            :meth:`commit`. If False, :meth:`compute` commits at once, to free its temporaries while other stacks run.
+    If ``is_early``, the step starts during backward and may be abandoned, so nothing is written before :meth:`commit`.
 
     Attributes:
         is_in_place: Whether the step updates the weights in place, and so reads them only when it is committed.
-        surprises: For each data-dependent branch on a GPU, a boolean tensor that is true if the condition had its
-            unusual outcome. The optimizer takes the usual branch without waiting for the device, so if this list is not
-            empty, only :meth:`settle` commits the step.
+        surprises: To avoid GPU syncs, the step guesses the outcome of data-dependent conditions, such as whether a
+            matrix is well conditioned. This has a boolean tensor for each, true if the outcome was not the usual one.
+            If it is not empty, only :meth:`settle` commits the step.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -51,12 +49,12 @@ class StackUpdate:
         self.surprises: list[Tensor] = []
 
     def is_current(self, settings: UpdateSettings) -> bool:
-        """Return whether the optimizer state and ``settings`` are unchanged since this update began during backward."""
+        """Return whether the optimizer state and hyperparameters (``settings``) are as when this update started."""
         versions = [tensor._version for tensor in iter_tensors(self.stack.state)]
         return settings == self._settings and self.stack.state is self._state and versions == self._versions
 
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
-        """Compute the optimizer update from this rank's gradient shards, and apply it unless it is speculative."""
+        """Compute the update from this rank's gradient shards, and apply it now unless it may have to be redone."""
         stack = self.stack
         a = self._assignment
         worker = stack.rule_worker.labelled("optimizer", a.stack.title)
@@ -93,7 +91,7 @@ class StackUpdate:
         self.commit()
 
     def commit(self) -> None:
-        """Write the computed update to the parameters and optimizer state, unless a guessed branch is unchecked."""
+        """Write the update to the parameters and optimizer state, unless :meth:`settle` must verify it first."""
         if self.surprises:
             return
         stack = self.stack
@@ -117,5 +115,5 @@ class StackUpdate:
         return -grad if self._settings.negates else grad
 
     def _to_entries(self, shard: Tensor) -> Tensor:
-        """Reshape a parameter's shard to ``[n, rows, ...]``, where n is 1 unless it holds several matrices."""
+        """Give a parameter's shard one leading batch dimension: of size 1, or over its matrices if it holds several."""
         return shard.flatten(0, -3) if self._assignment.whole else shard[None]

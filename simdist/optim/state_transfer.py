@@ -22,7 +22,11 @@ _RESET_HINT = "Call optimizer.state.clear() to restart from the initial state"
 def partition_by_state(
     stack: ParamStack, saved: State, previous: Mapping[Tensor, StateViews]
 ) -> list[dict[str, Tensor]]:
-    """Split same-shaped parameters into subsets that can be batched: with equal saved step count and factor rank."""
+    """Split ``stack``, a batch of same-shaped parameters, into ``{name: parameter}`` dicts whose state can be batched.
+
+    The parameters in a dict agree in the step count and low-rank factor width of their optimizer state in ``saved``. If
+    they have state, they also come from the same earlier batch, which ``previous`` gives for each parameter.
+    """
     fields = describe_fields(stack)
     parts = defaultdict[Hashable, dict[str, Tensor]](dict)
     is_opaque = any(field.kind == "opaque" for field in fields)
@@ -43,14 +47,10 @@ def partition_by_state(
 
 
 def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups: ProcessGroups | None) -> None:
-    """Replace the initial optimizer state of a new parameter stack by its parameters' states in ``saved``, if any.
+    """Load the per-parameter optimizer state ``saved``, if any, into ``new``, a batch of same-shaped parameters.
 
-    Args:
-        old: The stack that produced ``saved``, whose hyperparameters may differ. None if ``saved`` must fit as it is.
-        groups: The process groups, or None if not all ranks make this call, so that it must not communicate.
-
-    Raises:
-        InputError: If the saved state does not fit and cannot be converted.
+    If ``old``, the batch that produced ``saved``, had other hyperparameters, the state is converted. That may
+    communicate over ``groups``, so pass None unless all ranks call this. Raises InputError if the state does not fit.
     """
     stack = new.stack
     if not any(saved.get(param) for param in stack.params.values()):
@@ -66,7 +66,10 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
 
 def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, keys: set[str]) -> None:
-    """Raise InputError unless the optimizer state ``keys``, which cannot be split, is for exactly these parameters."""
+    """Raise InputError if ``saved`` optimizer state that covers a whole batch of parameters does not fit ``stack``.
+
+    ``keys`` name that state, which cannot be split by parameter. ``old`` is the batch that produced it, if known.
+    """
     params = list(stack.params.values())
     is_intact = old is None or (
         list(old.stack.formats.items()) == list(stack.formats.items()) and all(param in saved for param in params)
@@ -81,7 +84,11 @@ def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, ke
 def _convert_entry(
     entry: dict[str, Any], initial: dict[str, Any], old: StateViews, new: StateViews, groups: ProcessGroups | None
 ) -> dict[str, Any]:
-    """Adapt one parameter's optimizer state to changed hyperparameters, such as a new rank of the low-rank factors."""
+    """Return ``entry``, one parameter's optimizer state, converted from the hyperparameters of ``old`` to ``new``.
+
+    Fields that must restart, as after a change of the low-rank factors' rank, come from the fresh state ``initial``.
+    ``groups`` serve to average per-replica buffers if needed; None forbids communication.
+    """
     before = old.stack.assignment
     after = new.stack.assignment
     entry = dict(entry)

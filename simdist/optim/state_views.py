@@ -20,9 +20,8 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 class StateViews:
     """Exposes the batched optimizer state of same-shaped parameters as per-parameter views in ``optimizer.state``.
 
-    Args:
-        stack: The parameters, with newly initialized state. In-place edits of the views change that state.
-        extras: The initial state of each parameter's codecs and compressor, to be stored beside the views.
+    ``stack`` holds the parameters and their newly initialized state, which in-place edits of the views change.
+    ``extras`` has each parameter's initial gradient compression state, to be stored beside the views.
 
     Attributes:
         shapes: The initial shape of each tensor field for one parameter, or None if the settings disable the field.
@@ -44,7 +43,7 @@ class StateViews:
         self._is_nested = any(isinstance(x, dict | list) for entry in extras.values() for x in entry.values())
 
     def copy_extras(self, param: Tensor) -> dict[str, Any]:
-        """Return a copy of a parameter's initial codec and gradient compressor state. Valid until the first step."""
+        """Return a copy of a parameter's initial gradient compression state. Call it only before the first step."""
         assert self._initial is not None
         extras = {key: self._initial[param][key] for key in self._extra_keys.get(param, ())}
         return cast("dict[str, Any]", tree_map_only(Tensor, Tensor.clone, extras))
@@ -54,7 +53,10 @@ class StateViews:
         return {**vars(self), "_published": {}, "_scalars": []}
 
     def publish(self, state: State, *, stepped: bool = False) -> None:
-        """Write each parameter's views of the batched optimizer state to ``state``, keeping the script's own keys."""
+        """Write per-parameter views of the batched state into ``state`` (``optimizer.state``), keeping other keys.
+
+        Pass ``stepped=True`` after a step has updated these parameters, to free the stored copy of the initial state.
+        """
         entries = split_state(self.stack)
         self._scalars = []
         for field in describe_fields(self.stack):
@@ -73,7 +75,7 @@ class StateViews:
             self._initial = None
 
     def strip_fields(self, entry: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a parameter's dict from ``optimizer.state`` without the update rule's own fields, such as moments."""
+        """Return ``entry``, a parameter's ``optimizer.state`` dict, without the algorithm's fields, like moments."""
         return {key: x for key, x in entry.items() if str(key).partition("@")[0] not in self.shapes}
 
     def is_edited(self, state: State) -> bool:
@@ -87,7 +89,7 @@ class StateViews:
         return not all(torch.equal(*pair) for pair in self._scalars)
 
     def is_initial(self, state: State) -> bool:
-        """Return whether nothing was trained, loaded or edited, so that a torch optimizer would have no state yet."""
+        """Return whether these parameters' optimizer ``state`` is empty or still has its initial values."""
         return self._initial is not None and all(
             not state.get(param) or _are_equal(state[param], entry) for param, entry in self._initial.items()
         )

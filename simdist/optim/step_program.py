@@ -21,11 +21,11 @@ Gradients = Mapping[Tensor, Tensor]
 
 
 class StepProgram(NamedTuple):
-    """One optimizer step for some stacks of same-shaped parameters, from this rank's zero-padded gradient shards.
+    """One optimizer step for a set of parameters: it averages their gradients over ``replicas``, then updates them.
 
     Attributes:
-        updates: The update of each stack in ``targets``, which running the step computes.
-        encoding: The codecs and compressors, whose state the step advances.
+        targets, updates: The batches of same-shaped parameters, and the pending update of each batch.
+        encoding, factor_dtype: The compression of what the step sends, and the dtype for sending low-rank factors.
     """
 
     targets: Sequence[Target]
@@ -35,7 +35,7 @@ class StepProgram(NamedTuple):
     factor_dtype: torch.dtype | None
 
     def run_in_turn(self, grads: Gradients, groups: AxisGroups, clipping: Clipping | None) -> None:
-        """Average the gradients over replicas, and then update the parameters. Only ``clipping`` modifies ``grads``."""
+        """Run the step without overlap: average and optionally clip ``grads``, and then compute the updates."""
         stacks = [target.stack for target in self.targets]
         if clipping is not None and clipping.is_per_replica:
             run_program(self._encode(clipping.apply(stacks, grads)), groups)
@@ -46,7 +46,7 @@ class StepProgram(NamedTuple):
         run_program(self._encode(program), groups, self.factor_dtype)
 
     def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
-        """Return the gradient shards averaged over replicas, except those whose optimizer synchronizes them itself."""
+        """Return ``grads`` averaged over replicas, except those that the optimizer, like Orth-Dion, reduces itself."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
@@ -56,12 +56,15 @@ class StepProgram(NamedTuple):
             update.commit()
 
     def settle(self, surprises: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
-        """Apply the updates that guessed a branch to avoid a GPU sync, after correcting those that guessed wrong."""
+        """Apply the parameter updates that assumed the usual outcome of a data-dependent condition to avoid a GPU sync.
+
+        ``surprises`` is True for the updates whose outcome was unusual, which are first corrected if necessary.
+        """
         if programs := [update.settle(surprises[update]) for update in self.updates if update in surprises]:
             run_program(self._encode(together(*programs)), groups, self.factor_dtype)
 
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
-        """Return the optimizer step, not yet run, set up to send gradients and low-rank factors concurrently."""
+        """Return an unstarted runner of this step, which sends gradients and low-rank factors concurrently."""
 
         async def average_and_update() -> None:
             means = await self._average(grads)
@@ -96,7 +99,11 @@ class StepProgram(NamedTuple):
 
 
 def read_surprises(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
-    """Return whether each update that guessed a data-dependent branch met the unusual outcome, with one GPU sync."""
+    """Return ``{update: whether a condition had its unusual outcome}`` for the optimizer updates in ``programs``.
+
+    Updates assume the usual outcome of data-dependent conditions to avoid GPU syncs. This checks them all in one sync,
+    and omits the updates that have no such condition.
+    """
     updates = [update for program in programs for update in program.updates if update.surprises]
     if not updates:
         return {}

@@ -52,7 +52,7 @@ def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase) ->
 
 
 def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[tuple[str, Any, str]]:
-    """Return (key, value, reason) for each simulated setting that the real model, mesh or another setting overrides."""
+    """Return (key, value, reason) for each setting of ``scenario`` that the real training job will not reproduce."""
     found: list[tuple[str, Any, str]] = []
     mesh = Origin.from_stacks(optimizer._cache.stacks)
     names = optimizer._builder.names

@@ -1,4 +1,4 @@
-"""The DDP and FSDP2 wrappers of one optimizer's model, whose all-reduce over replicas it replaces."""
+"""Finds the DDP or HSDP wrappers of a model and suspends their gradient all-reduce, which the optimizer replaces."""
 
 from __future__ import annotations
 
@@ -25,12 +25,10 @@ from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
 
 
 class WrapperControl:
-    """Finds the DDP and HSDP wrappers over an optimizer's replicas, and suspends their gradient all-reduce.
+    """Finds a model's DDP and HSDP wrappers and suspends their gradient all-reduce, which the optimizer replaces.
 
-    Args:
-        params: The optimizer's parameters, which may change later.
-        module: The module that owns the parameters, if known.
-        replicas: The model, if it was passed as the optimizer's ``replicas`` argument.
+    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` and ``replicas`` are its
+    ``params`` and ``replicas`` arguments if those were modules, and otherwise None.
     """
 
     def __init__(
@@ -52,7 +50,7 @@ class WrapperControl:
         return self._groups.ddp is not None or any(isinstance(param, DTensor) for param in self._params)
 
     def locate(self) -> None:
-        """Find the replicas' process group and the HSDP parameters, which change if the model is sharded later on."""
+        """Look up the model's data-parallel process group and HSDP parameters, which ``fully_shard`` can change."""
         groups = self._groups
         if self._model is not None and (model := self._model()) is not None and groups.ddp is None:
             groups.replace_replicas(find_replica_group(model))
@@ -69,17 +67,16 @@ class WrapperControl:
             require_parameters(self._groups.ddp.module.named_parameters(), self._params, "a DDP module")
 
     def take_over(self) -> bool:
-        """Suspend the gradient all-reduce of the known DDP and HSDP wrappers; return whether any was still active.
-
-        Raises:
-            RuntimeError: If the DDP module that was given has a communication hook of its own.
-        """
+        """Suspend the gradient all-reduce of the known DDP and HSDP wrappers; return whether any was still active."""
         wrappers = [one for one in (self._groups.ddp, *self._adopted, *self._hybrid) if one is not None]
         has_averaged = [suspend_reduction(wrapper) for wrapper in wrappers]
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
-        """Suspend the all-reduce of any DDP in ``module`` before it runs; return whether to stop inspecting modules."""
+        """Suspend the gradient all-reduce of the model's DDP wrapper, if ``module`` contains it, before its forward.
+
+        Returns True if the search for a wrapper can stop: one is known, or the model is running a training forward.
+        """
         if not any(param in self._params for param in module.parameters()):
             return False
         self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))

@@ -45,9 +45,7 @@ _NEW_WRAPPERS: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDiction
 def start_search(params: Collection[Tensor], inspect: Callable[[nn.Module], bool]) -> None:
     """Look for DDP wrappers with a global forward pre-hook that calls ``inspect(module)`` until that returns True.
 
-    Args:
-        params: The optimizer's parameters, which may still change. The search resumes whenever a DDP module is created,
-            and ends with the first step on any of them.
+    The search resumes whenever a DDP module is created, and ends with the first optimizer step on any of ``params``.
     """
     _SEARCHES.append(_Search(params, inspect))
     _SEARCHES[-1].resume()

@@ -18,12 +18,12 @@ FLATTENED_HINT = (
 
 
 def is_called_from(module: str) -> bool:
-    """Return whether ``module`` is on the call stack, for wrappers that do not identify themselves in any argument."""
+    """Return whether any frame on the call stack belongs to the Python module named ``module``."""
     return any(frame.f_globals.get("__name__") == module for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
 def find_calling_scaler() -> GradScaler | None:
-    """Return the ``GradScaler`` on the call stack, if any. It gives optimizers only copies of its overflow flags."""
+    """Return the ``GradScaler`` whose method is on the call stack, as during ``scaler.step(optimizer)``, or None."""
     frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
     owners = (
         frame.f_locals.get("self") for frame in frames if frame.f_globals.get("__name__") == GradScaler.__module__
@@ -37,10 +37,9 @@ def accepts_flat_params(rule: Rule) -> bool:
 
 
 def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Collection[Tensor]) -> None:
-    """Raise InputError if FSDP1 has flattened matrices that the optimizer would treat differently from vectors.
+    """Raise InputError if FSDP1 has flattened parameters whose shapes the optimizer ``rule`` needs to find matrices.
 
-    Args:
-        unassigned: The parameters that would get the wrong optimizer or weight decay if they are mistaken for vectors.
+    ``names`` names all parameters. ``unassigned`` are those whose optimizer or weight decay is chosen by their shape.
     """
     managed = [param for param in names if getattr(param, "_fsdp_flattened", False)]
     # Without sharding, use_orig_params keeps the shapes.
@@ -55,7 +54,7 @@ def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Col
 
 
 def check_not_replaced(module: nn.Module, names: Mapping[Tensor, str]) -> None:
-    """Raise InputError if ``module`` has gradients, but no longer has any of the optimizer's parameters."""
+    """Raise InputError if ``module`` has gradients but none of the optimizer's parameters (the keys of ``names``)."""
     params = list(module.parameters())
     if names and names.keys().isdisjoint(params) and any(param.grad is not None for param in params):
         raise InputError(
