@@ -45,7 +45,7 @@ class Progress:
         self._task = self._bar.add_task(title, total=steps, note=starting)
 
     def show(self, row: Mapping[str, Any]) -> None:
-        """Update the bar with the latest step's number, training loss, simulated time and bytes sent."""
+        """Update the bar with the step number, training loss, simulated time and bytes sent in the metrics ``row``."""
         loss = row.get("train_loss")
         note = "  ".join(
             [
@@ -77,7 +77,7 @@ class Progress:
 
 @contextmanager
 def show_loading(visible: bool) -> Iterator[None]:
-    """Show on a terminal that the model and data are loading, and for how long, until the block ends."""
+    """Context manager that shows a loading message and the elapsed time, if ``visible`` and stderr is a terminal."""
     console = Console(stderr=True, force_jupyter=False)
     if not (visible and console.is_terminal):
         yield
@@ -97,7 +97,7 @@ class _CellLine:
         self._next_draw = -math.inf
 
     def show(self, bar: Bar, ends: bool = False) -> None:
-        """Redraw the bar, at most once every ``_MIN_INTERVAL`` seconds unless ``ends`` is set."""
+        """Redraw ``bar``, at most every ``_MIN_INTERVAL`` seconds. ``ends`` forces a final draw and ends the line."""
         if ends or bar.get_time() > self._next_draw:
             self._next_draw = bar.get_time() + self._MIN_INTERVAL
             with self._console.capture() as text:
@@ -105,12 +105,12 @@ class _CellLine:
             self.write(text.get().strip(), ends=ends)
 
     def write(self, text: str, ends: bool) -> None:
-        """Overwrite the line, and move to a new line if ``ends`` is set."""
+        """Overwrite the current stderr line with ``text``, and move to a new line if ``ends`` is set."""
         print(f"\r{text:<{self._console.width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
 
 
 def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, stages: int = 1) -> None:
-    """Print the summary table of a run.
+    """Print a table of a run's final losses, times and bytes sent, given its folder and its ``summary.json`` data.
 
     Args:
         free: whether to add a note that the simulated time leaves out compression work.
@@ -172,7 +172,10 @@ def _describe_privacy(privacy: Mapping[str, Any]) -> str:
 
 
 def _split(summary: Mapping[str, Any], stages: int = 1) -> str:
-    """Describe how the simulated time of an average step splits into compute and communication."""
+    """Return text such as ``compute 5ms, exposed communication 2ms`` for the mean step in a run's ``summary``.
+
+    With more than one pipeline stage (``stages``), the second part is reported as idle time, which includes bubbles.
+    """
     busy, exposed, hidden = (summary[f"{kind}_seconds_per_step"] for kind in ("compute", "exposed_comm", "hidden_comm"))
     if busy is None or exposed is None:
         return "not measured"

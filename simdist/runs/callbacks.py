@@ -21,13 +21,13 @@ OnStep: TypeAlias = "Callable[[dict[str, Any]], OnStepResult]"
 
 @dataclass(frozen=True)
 class RunCallbacks:
-    """The callbacks and trackers attached to a run. They do not affect the computed values.
+    """The user's callbacks and the experiment trackers of a training run. They do not affect the computed values.
 
     Attributes:
-        on_step: called after each step, before the next step starts.
+        on_step: called with each step's metrics. It may return True to stop the run, or a dict of metrics to add.
         on_end: called with the final model's state dict.
         track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
-        on_accepted: called after the first step, when the run's settings can no longer be rejected.
+        on_accepted: called once after the first step, when the settings have passed all validation.
     """
 
     on_step: OnStep | None = None
@@ -36,13 +36,13 @@ class RunCallbacks:
     on_accepted: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
-        """Raise InputError for an unusable experiment tracker or an ``on_step`` that is not callable."""
+        """Raise InputError if ``track`` names an unusable experiment tracker, or if ``on_step`` is not callable."""
         chosen(self.track)
         if self.on_step is not None and not callable(self.on_step):
             raise InputError(f"on_step: got {self.on_step!r}; expected a function that takes a row of steps.parquet")
 
     def call_on_step(self, row: Mapping[str, Any]) -> tuple[bool, dict[str, float]]:
-        """Call the user's ``on_step`` with a step's metrics; return whether to stop the run, and metrics to add.
+        """Call the user's ``on_step`` with one step's metrics; return (whether to stop the run, extra metrics to log).
 
         Raises:
             RunError: if the callback raises or returns an invalid value.

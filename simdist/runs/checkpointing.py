@@ -41,7 +41,7 @@ UNSAVED_STATE = "cannot be saved"
 
 
 class RunRecord(Protocol):
-    """The interface by which the training loop advances and saves a run: its workers, metrics and simulated clock."""
+    """Protocol for a run in progress, through which the training loop runs steps, saves state and collects results."""
 
     @property
     def engine(self) -> BaseEngine: ...
@@ -63,19 +63,22 @@ class RunRecord(Protocol):
         """Restore the workers and metrics from ``checkpoint``, or prepare to train from step 1 if it is None."""
 
     def advance(self, may_begin: StepGate) -> bool:
-        """Run to the next point at which a checkpoint can be saved; return False if the run had already finished."""
+        """Run training steps up to the next point at which a checkpoint can be saved.
+
+        ``may_begin(step)`` says whether a step may start. Returns False if the run had already finished, else True.
+        """
 
     def is_intact(self) -> bool:
-        """Return whether, after a failure, the workers' state of the last recorded step can still be checkpointed."""
+        """Return whether, after an exception, the workers still hold the last completed step's state to checkpoint."""
 
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Save the workers' training states in ``folder``; return each range of workers with where it is stored."""
+        """Write all workers' training states to ``folder``; return ``(range of ranks, file description)`` pairs."""
 
     def finish(self) -> dict[str, Any]:
-        """Complete the transfer log and timeline after the last step, and return extra entries for ``summary.json``."""
+        """Finalize the communication log and trace after the last step; return extra entries for ``summary.json``."""
 
     def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
-        """Return the parameters after the last recorded step, and the peak memory in bytes."""
+        """Return (the final unsharded parameters by name or None if unavailable, the peak host memory in bytes)."""
 
 
 class RunCheckpointer:
@@ -111,7 +114,7 @@ class RunCheckpointer:
         self._enabled = scenario.schedule.resumable
 
     def load_latest(self, job: Job) -> Checkpoint | None:
-        """Return the latest checkpoint that ``job`` can continue, or None. Corrupt ones are logged and skipped.
+        """Return the newest checkpoint from which the training ``job`` can resume, or None. Corrupt ones are skipped.
 
         Raises:
             InputError: if the checkpoint belongs to a different scenario. The message lists the differences.
@@ -143,9 +146,9 @@ class RunCheckpointer:
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
 
     def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:
-        """Return a checkpoint from before the final learning-rate decay if a new total step count moves that decay.
+        """Return the checkpoint to resume from if a new total step count moves the final learning-rate decay.
 
-        Otherwise, or if there is no such checkpoint, return ``latest``.
+        If ``latest`` conflicts with the new schedule, this is an earlier checkpoint if one fits, otherwise ``latest``.
         """
         scenario = self._scenario
         moved = scenario.lr_schedule.decay_fraction is not None and latest.scenario["steps"] != scenario.steps
@@ -158,9 +161,9 @@ class RunCheckpointer:
         return latest
 
     def _rewind_ending(self, latest: Checkpoint, job: Job) -> Checkpoint | None:
-        """Return the newest checkpoint up to ``latest`` that is valid for the job's total step count, or None.
+        """Return the newest checkpoint, ``latest`` or older, that is valid for ``job.steps`` total steps, or None.
 
-        A run's last step differs from the others, so changing ``steps`` can invalidate work that was already begun.
+        A run's final step does extra work, such as evaluation, so a checkpoint can be invalid once ``steps`` changes.
         """
 
         def can_continue(checkpoint: Checkpoint) -> bool:
@@ -184,11 +187,7 @@ class RunCheckpointer:
         return found
 
     def is_due(self, step: int) -> bool:
-        """Return whether a checkpoint should be saved after ``step``.
-
-        Several steps can end at once when a delayed transfer arrives. A checkpoint that was due after one of them is
-        saved after the last.
-        """
+        """Return whether the step interval or time interval between checkpoints calls for one after ``step``."""
         if step in (0, self.step) or not self._enabled:
             return False
         if self._settings.every is not None and step // self._settings.every > self.step // self._settings.every:
@@ -197,7 +196,7 @@ class RunCheckpointer:
         return time.monotonic() >= self._due_at and step < self._scenario.steps
 
     def save(self, record: RunRecord) -> None:
-        """Write a checkpoint for the last recorded step.
+        """Write a checkpoint of the run in progress, ``record``, as of its last completed step.
 
         Raises:
             RunError: if the disk is full, or if ``checkpoint.every`` is set and a worker's state cannot be serialized
@@ -244,9 +243,12 @@ class RunCheckpointer:
         record: RunRecord,
         replay: Callable[[RunHistory, MeshChange | None], None],
     ) -> None:
-        """Load a checkpoint's training state into ``engine``'s workers, and its metrics and clock into ``record``.
+        """Resume a run from ``checkpoint``, resharding the workers' state if the device mesh has changed.
 
-        The state is resharded if the worker mesh has changed. ``replay`` rebuilds ``record`` from logged operations.
+        Args:
+            engine: the executor of the workers, which receives their model and optimizer states.
+            record: the run in progress, which receives the completed steps' metrics and simulated time.
+            replay: called with the checkpoint's history and the mesh change, if any, to fill ``record``.
 
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
@@ -278,12 +280,9 @@ class RunCheckpointer:
             self._log(f"warning: checkpoint format {checkpoint.format}: {note}")
 
     def check_times(self, checkpoint: Checkpoint, record: RunRecord) -> None:
-        """Check that replaying the completed steps reproduces the checkpoint's simulated clock.
+        """Raise InputError if the simulated clock of the restored run, ``record``, differs from that in ``checkpoint``.
 
         The check is skipped if the network, compute or overlap settings were changed.
-
-        Raises:
-            InputError: if the clocks differ.
         """
         now = self._scenario.to_dict()
         if (
@@ -294,5 +293,5 @@ class RunCheckpointer:
 
 
 def get_saved_parts(checkpoint: Checkpoint) -> list[SerializedBlock]:
-    """Return a checkpoint's serialized training states, one per range of workers, for an engine to restore."""
+    """Return a checkpoint's saved training state as ``(range of worker ranks, serialized state)`` pairs."""
     return [SerializedBlock(workers, data) for workers, data in checkpoint.blocks]

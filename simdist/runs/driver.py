@@ -36,7 +36,7 @@ _PEAK_COPIES = 12
 
 
 def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
-    """Train, save the results and the final model, and return the summary."""
+    """Train the run ``session`` to its end, save the results and final model, and return its ``summary.json`` data."""
     values, peak = train(session, ray_address)
     params, model = (None, None) if values is None else export_final_model(session, values)
     summary = session.save("stopped" if session.stopped else "done", params, peak)
@@ -46,7 +46,9 @@ def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
 
 
 def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] | None, int]:
-    """Train from the latest intact checkpoint, if any; return the final parameters and peak memory in bytes.
+    """Train from the latest checkpoint, if any; return (the final parameters or None, the peak host memory in bytes).
+
+    ``ray_address`` is the Ray cluster on which to start the workers, if the run uses Ray.
 
     Raises:
         WorkersLost: if workers are lost more than ``engine.retries`` times since the last checkpoint.
@@ -99,7 +101,7 @@ def _reuses_buffers(session: Session) -> bool:
 
 
 def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
-    """Train until the run ends, is stopped or is interrupted, and save the checkpoints that are due."""
+    """Train the run ``record`` until it ends or is stopped, writing checkpoints with ``saver`` when they are due."""
     session = record.session
     restored = record.step
 

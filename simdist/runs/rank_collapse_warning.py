@@ -1,4 +1,4 @@
-"""The warning for low-rank updates that persistently lose most of their rank."""
+"""A warning for when a low-rank optimizer's updates keep having a much lower matrix rank than was configured."""
 
 from __future__ import annotations
 
@@ -12,12 +12,9 @@ PATIENCE = 5
 
 
 class RankMonitor:
-    """A monitor that warns once if a matrix's low-rank updates keep having far less than the configured rank.
+    """Calls ``warn(message)`` once if a weight's low-rank updates keep having under half the configured matrix rank.
 
-    Optimizers report each such update among their diagnostics, with ``report_rank_loss``.
-
-    Args:
-        warn: callback that logs a message.
+    Optimizers log each such update as a row of their diagnostics, which :meth:`consume_reports` inspects.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
@@ -27,7 +24,10 @@ class RankMonitor:
         self._streaks: dict[str, tuple[int, int]] = {}
 
     def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return a step's diagnostics without the reports of updates that lost rank, and warn if such loss persists."""
+        """Return one step's optimizer diagnostics, ``rows``, without those that report a rank-deficient update.
+
+        Warns, once per run, when the same weight matrix has been reported for ``PATIENCE`` consecutive updates.
+        """
         for row in rows:
             if RANK_LOSS in row and not self._warned:
                 self._extend_streak(row["matrix"], row["update"], row["kept"], row["rank"])

@@ -1,4 +1,4 @@
-"""The state of a run in progress."""
+"""The ``Session`` class, which collects the metrics of a training run in progress and writes its results."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ class Session:
     """A training run in progress, which collects each step's metrics, logs messages and writes the results.
 
     Attributes:
-        step_simulator: the step-time model, which also selects the algorithm for each collective.
-        ledger, trace: the transfer log and the Perfetto trace, filled in by the training loop.
+        step_simulator: computes each step's simulated time, and selects the algorithm for each collective.
+        ledger, trace: the table of all collectives and messages with their bytes, and the Perfetto timeline.
         extra: additional entries for ``summary.json``.
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
         publish: called after a checkpoint or the final result has been written.
-        display_name: returns the display name of the run folder.
-        resume_command: returns the command that resumes the run, given a function that names its folder.
-        is_saved_only_at_url: returns whether the local folder lacks parts of the last checkpoint.
+        display_name: maps the run folder's path to the name shown in messages.
+        resume_command: returns the shell command that resumes the run, given a function such as ``display_name``.
+        is_saved_only_at_url: returns whether the last checkpoint is complete only in remote storage, not locally.
         hooks: the user's callbacks.
         tracker_logger: forwards the step metrics and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
@@ -93,7 +93,7 @@ class Session:
 
     @contextmanager
     def rebuild_history(self) -> Iterator[None]:
-        """Clear the run's metrics, transfer log and trace for the body to refill; restore them if it raises."""
+        """Context manager that clears the run's metrics, communication log and trace, and restores them on an error."""
         rows = self.recorder.steps, self.recorder.diagnostic_rows
         ledger = self.ledger
         trace = self.trace
@@ -109,14 +109,17 @@ class Session:
             raise
 
     def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
-        """Restore a checkpoint's per-step metrics. Wall time is advanced to at least that of the last row."""
+        """Restore a checkpoint's per-step metrics and optimizer diagnostics, and continue from its wall time."""
         self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
             self.progress.show(steps[-1])
 
     def count_sent_bytes(self, step_bytes: int) -> dict[str, float]:
-        """Add the bytes sent by all workers in a step to the total; return that and the step's mean per worker."""
+        """Add ``step_bytes``, the bytes that all workers sent in one step, to the run's total.
+
+        Returns ``{"sent_bytes_total": the new total, "sent_bytes_per_worker": this step's mean per worker}``.
+        """
         self._sent += step_bytes
         return {"sent_bytes_total": self._sent, "sent_bytes_per_worker": step_bytes / self.scenario.workers}
 
@@ -130,10 +133,9 @@ class Session:
         self.progress.log(news)
 
     def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
-        """Record the machines that run the steps after ``after_step``, and warn if they round floats differently.
+        """Record in ``environment.json`` the machines on which the engine ``holder`` runs steps after ``after_step``.
 
-        Raises:
-            InputError: instead of the warning, if the setting ``engine.other_arithmetic`` is ``refuse``.
+        If they round floats differently, warn, or raise InputError if ``engine.other_arithmetic`` is ``refuse``.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()
@@ -152,7 +154,7 @@ class Session:
             self.log(f"warning: {warning}")
 
     def warn_about_head_loss(self, ray_address: str | None) -> None:
-        """Explain in advance, once, how to resume if the Ray head node is lost, because Ray then kills this process."""
+        """On a remote Ray cluster, log once how to resume the run should the cluster's head node be lost."""
         if ray_address in (None, "local") or self._warned_of_the_head:
             return
         self._warned_of_the_head = True
@@ -162,7 +164,7 @@ class Session:
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
-        """Record one step's metrics and bytes sent, call the user's callbacks and check that the loss is finite.
+        """Record a finished step's metrics (``row``) and the bytes that all workers sent, and run the user's callbacks.
 
         Raises:
             Diverged: if the loss is not finite, unless a callback stops the run at this step.
@@ -190,7 +192,11 @@ class Session:
                 )
 
     def save(self, status: str, params: dict[str, torch.Tensor] | None, peak_rss: int) -> dict[str, Any]:
-        """Write all results and return the summary, which is written last to mark the folder as complete."""
+        """Write all result files to the run folder, and return the contents of ``summary.json``.
+
+        ``status`` is the run's outcome, such as ``"done"``. The final ``params``, if any, are only hashed. ``peak_rss``
+        is the peak host memory in bytes.
+        """
         rows = self.recorder.steps
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
@@ -237,10 +243,9 @@ class Session:
 
 
 def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:
-    """Describe which parameters the last validation loss was measured on. A run may stop between evaluations.
+    """Return a caption that says which parameters the last validation loss in the per-step metrics ``rows`` refers to.
 
-    Args:
-        evaluation_of: the setting ``evaluation.of``, which selects the parameters to evaluate.
+    ``evaluation_of`` is ``"each"`` if every replica's own parameters were evaluated and their losses averaged.
     """
     measured = [row["step"] for row in rows if row["val_loss"] is not None]
     if not measured:

@@ -29,7 +29,7 @@ class AsyncLogger:
     Args:
         chosen: tracker classes by name. If empty, nothing is logged.
         run: returns the run's metadata, which the trackers receive before the first step.
-        failed: called once for each tracker that fails. That tracker receives no further data.
+        failed: called with (tracker name, reason) once for each tracker that fails, which then receives no more data.
     """
 
     def __init__(
@@ -43,9 +43,9 @@ class AsyncLogger:
         self._thread = Thread(target=self._work, name="simdist-tracking", daemon=True)
 
     def log_rows(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Queue the new steps' metrics for the experiment trackers, given one row of metrics for every step so far.
+        """Queue per-step metrics for the background thread to send to the experiment trackers.
 
-        A run resumed from a checkpoint also passes its earlier steps, and may repeat some with identical values.
+        ``rows`` holds one dict for every step so far. Those that an earlier call queued are skipped.
         """
         if not self._trackers or len(rows) <= self._logged_rows:
             return
@@ -58,7 +58,7 @@ class AsyncLogger:
         self._logged_rows = len(rows)
 
     def end(self, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> None:
-        """Queue the unsent per-step metrics in ``rows`` and then ``summary`` for the trackers, if the run had steps."""
+        """Queue the unsent per-step metrics in ``rows`` and the run's final ``summary`` for the experiment trackers."""
         self.log_rows(rows)
         if self._logged_rows:
             self._jobs.put(lambda tracker: tracker.end(redact_data(summary)))

@@ -54,13 +54,12 @@ _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, Pa
 
 
 class ProgramFile:
-    """The log of each step's collectives and computations, for runs in which all workers issue the same ones.
+    """The contents of ``program.json``: each step's collectives and computations, if all workers issue the same ones.
 
-    Identical steps are stored once.
+    The log holds no tensors, and is used to re-simulate a run on another network. Identical steps are stored once.
 
     Attributes:
-        mesh_changes: each time that the run resumed on another worker mesh. Steps after the last one ran on the
-            scenario's mesh.
+        mesh_changes: one entry for each time that the run resumed from a checkpoint with a different device mesh.
     """
 
     def __init__(self) -> None:
@@ -70,7 +69,10 @@ class ProgramFile:
         self.mesh_changes: list[MeshChange] = []
 
     def add(self, ops: StepOps) -> StepOps:
-        """Log one step's operations, and return an equal value that shares unchanged parts with the previous step."""
+        """Append one training step's collectives and computations, ``ops``, to the log.
+
+        Returns a tuple equal to ``ops`` that shares its unchanged parts with the previous step, to save memory.
+        """
         # Hashing a step is expensive, and consecutive steps are usually equal.
         if self._latest is None or (self._latest[0] is not ops and self._latest[0] != ops):
             if self._latest is not None and len(before := self._latest[0]) == len(ops):
@@ -85,7 +87,10 @@ class ProgramFile:
         return [structures[number] for number in self.steps]
 
     def split_by_mesh(self) -> list[list[StepOps]]:
-        """Return every step's logged operations, in a new list each time the run resumed on another worker mesh."""
+        """Return every step's logged operations, grouped into periods of consecutive steps on the same device mesh.
+
+        ``result[period][i]`` holds one step's operations. A run that never resumed on another mesh has one period.
+        """
         ops = self.ops()
         ends = [change.after_step for change in self.mesh_changes]
         return [ops[first:end] for first, end in pairwise([0, *ends, len(ops)])]
@@ -102,7 +107,7 @@ class ProgramFile:
 
     @classmethod
     def from_plain(cls, data: Any) -> ProgramFile:
-        """Rebuild the operation log from its JSON data; raise ValueError, KeyError or TypeError if that is invalid."""
+        """Rebuild the log from the output of :meth:`to_plain`; raise ValueError, KeyError or TypeError if invalid."""
         structures: list[StepOps] = []
         for waves in data["structures"]:
             before = structures[-1] if structures else ()
@@ -130,7 +135,7 @@ Recording: TypeAlias = "ProgramFile | EventLog"
 def write_program(path: Path, recording: Recording, by_step: bool = False) -> None:
     """Write a run's log of collectives, messages and computations to ``path`` as JSON.
 
-    With ``by_step``, a log that is kept per worker stores repeated steps only once.
+    If ``by_step`` is set and ``recording`` lists each worker's operations separately, identical steps are stored once.
     """
     data = recording.to_plain() if isinstance(recording, ProgramFile) else serialize_event_log(recording)
     if by_step and isinstance(recording, EventLog):
@@ -143,11 +148,7 @@ def write_program(path: Path, recording: Recording, by_step: bool = False) -> No
 
 
 def read_program(path: Path) -> Recording:
-    """Read a run's log of collectives, messages and computations from its ``program.json``.
-
-    Raises:
-        InputError: if the file is missing or damaged.
-    """
+    """Read a run's log of collectives, messages and computations from JSON; raise InputError if missing or damaged."""
     if not path.is_file():
         again = f"{format_command('run', path.with_name('scenario.yaml'))} --set network.KEY=VALUE"
         raise InputError(
@@ -163,7 +164,7 @@ def read_program(path: Path) -> Recording:
 
 
 def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
-    """Return the per-worker operation log of an asynchronous run as JSON-compatible data."""
+    """Convert the log of the operations that each worker issued in an asynchronous run to JSON-compatible data."""
     workers = [
         {"asked": asked.tolist(), "reports": list(reports.items()), "ended": worker in transcript.ended}
         for worker, (asked, reports) in enumerate(zip(transcript.wave_indices, transcript.reports, strict=True))
@@ -172,7 +173,7 @@ def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
 
 
 def parse_event_log(data: Any) -> EventLog:
-    """Rebuild a per-worker operation log from JSON data; raise ValueError, KeyError or TypeError if it is invalid."""
+    """Invert :func:`serialize_event_log`; raise ValueError, KeyError or TypeError if the JSON ``data`` is invalid."""
     waves = list(map(parse_wave, data["waves"]))
     workers = data["workers"]
     for op in (op for wave in waves for op in wave):
@@ -206,9 +207,10 @@ def parse_event_log(data: Any) -> EventLog:
 
 
 def _check_streams(step: list[WaveOps]) -> None:
-    """Raise ValueError unless each group of operations in ``step`` ends in one valid marker of its device stream.
+    """Validate the CUDA stream annotations in one logged step of a user's script, and raise ValueError if malformed.
 
-    A marker may depend only on earlier groups of the step.
+    ``step`` lists groups of operations that were issued together. Each group must end with exactly one ``StreamOp``,
+    which names the group's stream and may wait only for earlier groups.
     """
     for number, (*ops, place) in enumerate(step):
         if not isinstance(place, StreamOp) or any(isinstance(op, StreamOp) for op in ops):
@@ -227,12 +229,12 @@ def _check_index(value: Any, count: int, where: str) -> int:
 
 
 def serialize_wave(wave: WaveOps) -> list[dict[str, Any]]:
-    """Return a group of logged operations that a worker issued together as JSON-compatible dicts."""
+    """Convert ``wave``, the operations that a worker issued together, to one JSON-compatible dict per operation."""
     return [{"kind": _NAMES[type(op)], **_serialize_fields(op)} for op in wave]
 
 
 def parse_wave(plain: Any) -> WaveOps:
-    """Rebuild a group of concurrent operations from JSON data; raise ValueError, KeyError or TypeError if invalid."""
+    """Rebuild a tuple of operations that a worker issued together from ``plain``, one JSON dict per operation."""
     return tuple(map(_parse_op, plain))
 
 

@@ -58,7 +58,7 @@ class PerfettoTrace:
     """Collects the simulated timeline and network link utilization of a run's first steps, for the Perfetto viewer.
 
     Args:
-        by_step: whether to tag the events of asynchronous workers with their step. Pipeline events are always tagged.
+        by_step: whether to add the step number to each event of an asynchronous run. Pipeline runs always add it.
     """
 
     def __init__(self, workers: int, by_step: bool = False) -> None:
@@ -81,10 +81,9 @@ class PerfettoTrace:
         return self._steps >= MAX_TRACE_STEPS
 
     def add_step(self, step: int, times: StepTimes) -> None:
-        """Add each worker's computations and collectives in one synchronous step, unless the trace is full.
+        """Draw each worker's computations and collectives in training step ``step``, at their simulated ``times``.
 
-        A full trace still accepts up to ``MAX_TRACE_STEPS`` steps that overlap with a non-blocking collective, because
-        such steps often come later in a run.
+        Only the first ``MAX_TRACE_STEPS`` steps are drawn, plus up to that many that overlap a non-blocking collective.
         """
         timing = times.timing
         overlaps, self._in_flight = self._in_flight or bool(timing.in_flight), bool(timing.in_flight)
@@ -106,10 +105,10 @@ class PerfettoTrace:
                     self._spans.append(_Span(worker, task.row, title, begin[worker], end[worker], args))
 
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
-        """Add the timed operations of asynchronous workers to the trace; they cover the first ``steps`` steps fully.
+        """Draw the operations of an asynchronous or pipeline-parallel run at their simulated start and end times.
 
-        In a pipeline, each event is tagged with its step, each pass with its micro-batch and each message with its
-        receiver.
+        ``events`` must include all operations of the first ``steps`` training steps. In a pipeline, events are labeled
+        with their step, and with their micro-batch or receiver.
         """
         staged = mesh.stages > 1
         if staged:
@@ -128,7 +127,7 @@ class PerfettoTrace:
             self.add_event(event.op, event.members, start, event.end, **args)
 
     def _select_stages(self, mesh: MeshShape, steps: int) -> None:
-        """Choose the workers to trace so that they form whole pipelines, and name each by its position in the mesh."""
+        """Choose the workers to draw so that they form whole pipelines; note that ``steps`` steps are drawn in full."""
         pipelines = mesh.list_groups("stages")[: max(1, MAX_TRACE_WORKERS // mesh.stages)]
         axes = [axis for axis in ("replicas", "stages", "shards", "tensor") if mesh.size(axis) > 1]
         self._pipeline = {"workers": pipelines[0], "steps": steps}
@@ -139,7 +138,7 @@ class PerfettoTrace:
         }
 
     def add_event(self, op: Op, workers: Iterable[int], start: float, end: float, **more: Any) -> None:
-        """Draw one operation on the timelines of ``workers``; calls must be ordered by start time.
+        """Draw ``op`` from ``start`` to ``end`` seconds on each of ``workers``' timelines. Call in order of ``start``.
 
         Operations that overlap on the same stream of a worker, such as concurrent messages, get separate rows.
         ``more`` is added to the event's arguments.
@@ -157,7 +156,7 @@ class PerfettoTrace:
             self._spans.append(_Span(worker, row, title, start, end, args))
 
     def add_link_use(self, links: Sequence[str], use: LinkUtilization) -> None:
-        """Add the network links' utilization during one step; steps may overlap in time if workers differ in speed."""
+        """Add one step's utilization over time (``use``) of the network links whose names are ``links``."""
         self._links = links
         self._uses.append(use)
 
@@ -186,7 +185,7 @@ class PerfettoTrace:
     # -- events ------------------------------------------------------------------------------------------------------
 
     def _rows(self) -> dict[str, int]:
-        """Number the timeline's tracks, compute first and then by name, so that similar runs get the same layout."""
+        """Map each timeline row's name to its display position: ``compute`` first, then the others alphabetically."""
         names = sorted({span.row for span in self._spans}, key=lambda row: (row != COMPUTE, row))
         return {name: number for number, name in enumerate(names)}
 
@@ -219,7 +218,10 @@ class PerfettoTrace:
             }
 
     def _counter_events(self) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
-        """Return trace counter events for the busiest links, a note on which are shown, and each link's mean load."""
+        """Build the trace's counter tracks, which plot the utilization of the busiest network links over time.
+
+        Returns (the counter events, a caption that says how many links are shown, mean load in percent by link name).
+        """
         if not self._uses:
             return [], self._no_links, {}
         seconds = np.unique(np.concatenate([use.seconds for use in self._uses]))
@@ -264,7 +266,7 @@ def _numbered(stream: str, number: int) -> str:
 
 
 def _stream(op: Op) -> str:
-    """Return the name of the timeline row for an asynchronous worker's operation."""
+    """Return the name of the trace row on which to draw ``op``, such as ``compute`` or a collective's mesh axis."""
     if isinstance(op, CollectiveOp):
         return op.axis
     if isinstance(op, ComputeOp):

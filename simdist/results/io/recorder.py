@@ -72,10 +72,7 @@ class Recorder:
     def begin(self, scenario_yaml: str, environment: Mapping[str, Any]) -> None:
         """Write a new run's settings to ``scenario.yaml``, and its machine and versions to ``environment.json``.
 
-        Args:
-            scenario_yaml: the resolved scenario.
-            environment: the seed, the data hash, and the machine properties that affect rounding; versions and host are
-                added here.
+        ``environment`` gives further entries for the latter file, such as the seed and the hash of the training data.
         """
         self._environment = {
             "format_version": FORMAT_VERSION,
@@ -88,11 +85,7 @@ class Recorder:
         self._write_metadata()
 
     def write_scenario(self, scenario_yaml: str) -> None:
-        """Replace the ``scenario.yaml`` of a finished run and update its recorded hash.
-
-        Args:
-            scenario_yaml: the resolved scenario, with paths that refer to the same files from this folder.
-        """
+        """Overwrite a finished run's settings file, ``scenario.yaml``, and update its hash in ``environment.json``."""
         self._environment = json.loads((self.folder / "environment.json").read_text(encoding="utf-8"))
         self._scenario = scenario_yaml
         self._write_metadata()
@@ -105,13 +98,13 @@ class Recorder:
         further: bool = False,
         changed_code: Sequence[str] = (),
     ) -> None:
-        """Note in memory that the run resumes on this machine; :meth:`record_nodes` then updates its metadata files.
+        """Prepare to resume a run in the existing folder. No file is written until :meth:`record_nodes` is called.
 
         Args:
-            scenario_yaml: the resolved scenario for the remaining steps.
-            environment: the contents of ``environment.json``.
-            further: whether a finished run is extended or the mesh changes. Either invalidates ``summary.json``.
-            changed_code: the user's definitions that differ from those of the completed steps.
+            scenario_yaml: the run's settings for the remaining steps, as YAML text.
+            environment: the contents of the folder's ``environment.json``.
+            further: whether the run gets more steps or another device mesh, which makes ``summary.json`` outdated.
+            changed_code: names of the user's functions and classes that have changed since the completed steps ran.
         """
         self._extending = further
         self._changed_code = changed_code
@@ -151,7 +144,7 @@ class Recorder:
         self._environment |= {"code_changes": changes} if changes else {}
 
     def record_modified(self, names: Sequence[str]) -> None:
-        """List in ``environment.json`` the objects that the user's code depends on and that the run has modified."""
+        """Record in ``environment.json`` the ``names`` of user objects, such as counters, that training mutated."""
         known = self._environment.get("modified_by_run", [])
         if added := [name for name in names if name not in known]:
             self.check_not_moved()
@@ -159,16 +152,12 @@ class Recorder:
             write_json(self.folder / "environment.json", self._environment)
 
     def record_mesh_changes(self, changes: Sequence[MeshChange]) -> None:
-        """Note each time that the run resumed on another worker mesh, for the next write of ``environment.json``."""
+        """Store the run's history of device mesh changes (one per resharded resume), for ``environment.json``."""
         self._environment.pop("mesh_changes", None)
         self._environment |= {"mesh_changes": [change.model_dump() for change in changes]} if changes else {}
 
     def check_not_moved(self) -> None:
-        """Check that the run folder is still the one in which the run started.
-
-        Raises:
-            RunError: if the folder was moved or deleted; another run may now occupy its path.
-        """
+        """Raise RunError if the run folder has been moved, deleted or replaced since the run started."""
         if self.folder.is_dir() and os.path.samestat(self.folder.stat(), self._folder_stat):
             return
         raise RunError(
@@ -178,15 +167,12 @@ class Recorder:
 
     @property
     def arithmetic(self) -> dict[str, Any]:
-        """The entries of ``environment.json`` on machine properties that affect rounding, for ``summary.json``."""
+        """The run's record of the machine properties that affect floating-point rounding, and of changes to them."""
         return {key: self._environment[key] for key in ("arithmetic", "arithmetic_changes") if key in self._environment}
 
     @property
     def revisions(self) -> dict[str, Any]:
-        """The entries of ``environment.json`` that version the folder format and simdist's numerical behavior.
-
-        They are copied to ``summary.json``, so that re-simulations of the run on other networks inherit them.
-        """
+        """The version numbers of the run folder's format and of simdist's numerics, with any changes on resuming."""
         keys = ("format_version", "numerics_revision", "numerics_changes")
         return {key: self._environment[key] for key in keys if key in self._environment}
 
@@ -202,7 +188,7 @@ class Recorder:
         self.diagnostic_rows = [dict(row) for row in diagnostics]
 
     def step(self, row: Mapping[str, Any]) -> None:
-        """Add a step's metrics as a ``steps.parquet`` row; missing columns are null, and extra numbers add columns."""
+        """Append one step's metrics, by column name, to the in-memory table that is saved as ``steps.parquet``."""
         extra = {
             name: float(x) for name, x in row.items() if name not in _BUILTIN_COLUMNS and isinstance(x, int | float)
         }
@@ -226,9 +212,10 @@ class Recorder:
     def write(
         self, ledger: Ledger, summary: Mapping[str, Any], trace: PerfettoTrace | None = None, *, running: bool = False
     ) -> None:
-        """Write step metrics, transfer log, diagnostics, trace and summary to the run folder: all of them or none.
+        """Write the collected metrics and diagnostics, ``ledger``, ``summary`` and ``trace``: all the files or none.
 
         Args:
+            ledger: the table of all collectives and messages, with their bytes.
             running: whether the run is still in progress. If so, the progress file is updated instead of deleted.
 
         Raises:
@@ -264,11 +251,7 @@ def write_diagnostics(path: Path, rows: list[dict[str, Any]]) -> None:
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Read a Parquet file as a list of rows, with None for missing values.
-
-    Raises:
-        InputError: if the file is not valid Parquet.
-    """
+    """Read a Parquet file as one dict per row, with None for missing values; raise InputError if it is damaged."""
     try:
         rows: list[dict[str, Any]] = pq.read_table(path).to_pylist()
     except pa.ArrowInvalid as error:
@@ -277,14 +260,15 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
 
 
 def write_ledger(path: Path, ledger: Ledger) -> None:
-    """Write the log of all transfers to ``ledger.parquet``."""
+    """Write ``ledger``, the table of all collectives and messages with their bytes and times, to a Parquet file."""
     pq.write_table(to_arrow_table(ledger.columns(), LEDGER_SCHEMA), path)
 
 
 def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float | None]:
-    """Return the mean seconds per step of compute, exposed communication, and communication hidden by compute.
+    """Average the compute, exposed communication and overlapped communication times over a run's steps.
 
-    A mean is None unless its ``steps.parquet`` column was measured in every step.
+    ``columns`` maps names such as ``compute_seconds`` to one value per step. The result has keys such as
+    ``compute_seconds_per_step``, with None if any step lacks a value.
     """
     return {f"{name}_per_step": _mean(columns[name]) for name in STEP_TIME_COLUMNS}
 
@@ -304,7 +288,7 @@ def write_json(path: Path, data: Mapping[str, Any]) -> None:
 
 
 def params_sha256(params: Mapping[str, torch.Tensor]) -> str:
-    """Hash parameters in name order, as float32 little-endian bytes."""
+    """Return the SHA-256 hex digest of the parameters' values, taken in name order as little-endian float32 bytes."""
     import torch
 
     digest = hashlib.sha256()

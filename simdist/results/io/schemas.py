@@ -44,11 +44,11 @@ class FileSchema(Settings):
 
 
 class MeshChange(FileSchema):
-    """The stored record that a run was resumed from a checkpoint on a different mesh of workers.
+    """Schema of the record that a run was resumed from a checkpoint with a different device mesh, such as more shards.
 
     Attributes:
         after_step: the last step on the former mesh.
-        settings: the former and the new value of each changed setting, by dotted key.
+        settings: ``[old, new]`` for each changed setting, such as ``{"mesh.shards": [2, 4]}``.
         sections: the former ``mesh`` section, and the former values of changed network, compute and overlap settings.
         notes: descriptions of the training state that was not carried over unchanged.
     """
@@ -60,7 +60,7 @@ class MeshChange(FileSchema):
 
 
 class ImportedLosses(FileSchema):
-    """The source of a loss curve that was imported instead of trained: file name, hash, and the run chosen from it."""
+    """Schema of the origin of a run's losses if they were read from a file: its name, its hash and the run in it."""
 
     file: str
     sha256: str
@@ -68,7 +68,11 @@ class ImportedLosses(FileSchema):
 
 
 class StoredRepetition(FileSchema):
-    """The ``summary.json`` entry for a cycle of ``period`` steps that is stored once but occurs ``repeats`` times."""
+    """Schema of the ``summary.json`` note that a repeating cycle of training steps is stored only once.
+
+    After the first ``after`` steps, a cycle of ``period`` steps occurs ``repeats`` times. ``sampled`` means that the
+    cycle is only a sample of steps that do not repeat exactly.
+    """
 
     after: Count
     period: Annotated[Count, Field(ge=1)]
@@ -77,7 +81,7 @@ class StoredRepetition(FileSchema):
 
 
 class StoredSteadySteps(FileSchema):
-    """The ``summary.json`` entry for the steps after warm-up over which a user script's step time is averaged."""
+    """Schema of the steps after warm-up, ``first`` to ``last``, over which a user script's step time is averaged."""
 
     first: Annotated[int, Field(ge=1)]
     last: Count
@@ -86,7 +90,7 @@ class StoredSteadySteps(FileSchema):
 
 
 class StoredMemory(FileSchema):
-    """The ``summary.json`` entry for the peak device memory of a user's script that ran with tensor shapes only."""
+    """Schema of the estimated peak GPU memory, allocated and reserved, of a user's script in ``summary.json``."""
 
     in_use_bytes: Count
     reserved_bytes: Count
@@ -132,7 +136,7 @@ class Summary(FileSchema):
 
 
 class ArithmeticChange(FileSchema):
-    """An item of ``arithmetic_changes`` in ``environment.json``: a resume on a machine that rounds differently."""
+    """Schema of the record that a run resumed after ``after_step`` on a machine that rounds floats differently."""
 
     after_step: Count
     arithmetic: dict[str, Any]
@@ -153,7 +157,7 @@ class NumericsChange(FileSchema):
 
 
 class DataShard(FileSchema):
-    """One part of the training data: the workers that read it, its size, and its fraction from each label or source."""
+    """Schema of one shard of the training data: the workers that read it, its size, and its label or source mix."""
 
     first_worker: Count
     last_worker: Count
@@ -174,9 +178,9 @@ class DataPartition(FileSchema):
 
 
 class Dependencies(FileSchema):
-    """Hashes of what each user-defined function or class depends on, stored to detect changes when a run resumes.
+    """Schema of the hashes of the code and values that user-defined functions and classes read, to detect edits.
 
-    ``versions`` names the Python, torch and simdist versions with which the hashes were computed.
+    ``hashes[definition][dependency]`` is one hash. ``versions`` names the Python, torch and simdist versions used.
     """
 
     versions: str = ""
@@ -202,13 +206,13 @@ class Environment(FileSchema):
 
 
 class SavedSection(FileSchema):
-    """Schema of a ``scenario.yaml`` section that selects an implementation by name."""
+    """Schema of a section of a run's saved settings, such as ``optimizer``, whose ``name`` key selects a class."""
 
     name: str = ""
 
 
 class SavedLaunch(FileSchema):
-    """The stored settings of a user's script run by ``simdist launch``: its path, arguments and tensor encodings."""
+    """Schema of the saved settings of ``simdist launch``: the user's script, its arguments and tensor encodings."""
 
     script: str
     args: list[str] = Field(default_factory=list)
@@ -225,7 +229,7 @@ class SavedLearningRate(FileSchema):
 
 
 class SavedScenario(FileSchema):
-    """Schema of a run's stored settings (``scenario.yaml``, ``network.yaml``), which loads no code that they name."""
+    """Schema of a run's saved settings file, such as ``scenario.yaml``. Validating it imports no user code."""
 
     seed: Count = 0
     label: str | None = None
@@ -248,16 +252,12 @@ class SavedSweep(FileSchema):
 
 
 def damaged_file_error(path: Path, why: object) -> InputError:
-    """Build the error for a result file that cannot be read."""
+    """Return an InputError saying that the result file ``path`` cannot be read, for the reason ``why``."""
     return InputError(f"cannot read {path}: {why}; run it again, or leave this folder out")
 
 
 def read_json(path: Path, model: type[FileSchema]) -> dict[str, Any]:
-    """Read a JSON object, validate it against ``model``, and return it unchanged.
-
-    Raises:
-        InputError: if the file is unreadable or invalid; the message names the file and key.
-    """
+    """Return a JSON file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
     text = _read_text(path)
     try:
         data = json.loads(text)
@@ -277,11 +277,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 
 def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
-    """Read a YAML mapping, validate it against ``model``, and return it unchanged.
-
-    Raises:
-        InputError: if the file is unreadable or invalid; the message names the file and key.
-    """
+    """Return a YAML file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
     text = _read_text(path)
     try:
         data = copy.deepcopy(parse_stored_yaml(text))
@@ -292,10 +288,7 @@ def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, 
 
 @lru_cache(maxsize=64)
 def parse_stored_yaml(text: str) -> Any:
-    """Parse YAML into data that the caller must not modify.
-
-    Cached because parsing dominates loading, a run reads what it wrote, and a sweep's runs share their network files.
-    """
+    """Parse YAML text with an LRU cache. The result is shared between callers, so it must not be modified."""
     return parse_yaml(text, "its text")
 
 
@@ -342,11 +335,7 @@ def _sort_keys(value: Any) -> Any:
 
 
 def read_table(path: Path, columns: Sequence[str] | None = None) -> Any:
-    """Read all or the given columns of a Parquet file as a pyarrow table.
-
-    Raises:
-        InputError: if the file is missing or damaged, or lacks a requested column.
-    """
+    """Read all or the given columns of a Parquet file as a pyarrow table; raise InputError if that fails."""
     if not path.is_file():
         raise damaged_file_error(path, "there is no such file")
     try:
@@ -360,7 +349,7 @@ def read_table(path: Path, columns: Sequence[str] | None = None) -> Any:
 
 
 def read_numeric_column(path: Path, table: Any, name: str, whole: bool = False) -> Column:
-    """Return a table column as a float64 array, with NaN for nulls.
+    """Return the column ``name`` of the pyarrow ``table`` as a float64 array, with NaN for nulls.
 
     Args:
         path: the table's file, for error messages.
@@ -388,8 +377,8 @@ def read_steps(path: Path, like: Mapping[str, Column] | None = None) -> dict[str
     """Read a run's per-step metrics from Parquet as one array per column, with NaN for unmeasured values.
 
     Args:
-        like: columns already in memory. One replaces a column of the file that is equal or absent, so that a run shares
-            memory with its re-simulations on other networks.
+        like: another run's columns, by name, to share memory with. Each is returned in place of the file's column if
+            the two are equal, or added if the result has no such column.
 
     Raises:
         InputError: if the table is empty, lacks required columns or has invalid values.

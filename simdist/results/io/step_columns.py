@@ -62,7 +62,7 @@ DETECTION_COLUMNS = ("detection_precision", "detection_recall", "detection_f1")
 
 
 def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Return the F1 score of attacker detection from a step's precision and recall, or nothing without a recall.
+    """Compute the F1 score of detecting malicious workers from a step's ``metrics``; return ``{}`` without a recall.
 
     >>> derive_columns({"detection_precision": 1.0, "detection_recall": 0.25}), derive_columns({})
     ({'detection_f1': 0.4}, {})
@@ -75,5 +75,5 @@ def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
 
 
 def is_metric_column(name: str) -> bool:
-    """Return whether a column holds a validation metric other than a built-in loss, such as ``val_accuracy``."""
+    """Return whether the column ``name`` holds a validation metric other than the loss, such as ``val_accuracy``."""
     return name.startswith("val_") and name not in COLUMNS and not name.startswith("val_loss_path")

@@ -1,4 +1,4 @@
-"""Progress of a lockstep run (all workers issue the same operations), and its reconstruction from a checkpoint."""
+"""Stepping and bookkeeping for synchronous ("lockstep") runs, in which all workers issue the same collectives."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 
 
 class LockstepRecord:
-    """Advances a run whose workers all issue the same operations, and records each step's metrics, bytes and time.
+    """Runs the steps of a synchronous run and records each step's metrics, bytes sent and simulated time.
 
-    Closing ``resources`` stops the workers.
+    The constructor starts the workers, on the Ray cluster at ``ray_address`` if they use Ray. Closing the exit stack
+    ``resources`` stops them.
     """
 
     def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
@@ -89,10 +90,9 @@ class LockstepRecord:
         self.session.add_row(sent, {"step": outcome.step, **outcome.report, **times})
 
     def restore(self, recorded: RunHistory, change: MeshChange | None = None) -> None:
-        """Rebuild the per-step metrics, transfer log, clock and trace by replaying a checkpoint's operations.
+        """Rebuild the metrics, communication log, simulated clock and trace from a checkpoint's history, ``recorded``.
 
-        Args:
-            change: the change of mesh with which the run resumes from that checkpoint, if any.
+        ``change`` describes how the device mesh differs from the checkpoint's, or is None if it is the same.
         """
         assert isinstance(recorded.program, ProgramFile)
         session = self.session
@@ -117,7 +117,7 @@ class LockstepRecord:
         session.restore_rows(rows, recorded.diagnostics)
 
     def finish(self) -> dict[str, Any]:
-        """Return byte averages and the mesh history for ``summary.json``; empty unless the worker mesh changed."""
+        """Return extra ``summary.json`` entries (mean bytes per step, mesh history) if the device mesh ever changed."""
         rows = self.session.recorder.steps
         if not (self.program.mesh_changes and rows):
             return {}
@@ -132,7 +132,7 @@ class LockstepRecord:
         return MeshTraffic(conditions, simulator.network, self.session.ledger.count_transfers())
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
-        """Simulate the time of a step's operations, log and trace them, and return the step's timing metrics."""
+        """Simulate and log a step's collectives and computations (``ops``); return its timing metrics in seconds."""
         if self.step in self._next_meshes:
             self._traffic.append(self._count_traffic())
             self._mesh = self._next_meshes[self.step]

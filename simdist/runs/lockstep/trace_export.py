@@ -16,10 +16,9 @@ MAX_TRACED_MESSAGES = 20_000
 
 
 class StepTracer:
-    """A writer that appends the steps of a run to a Perfetto trace, in order.
+    """Appends the steps of a synchronous run to a Perfetto trace: the workers' timelines and network link utilization.
 
-    Step times usually come from formulas, but link utilization requires simulating each transfer. A traced step is
-    therefore simulated again in that way, unless its timing is identical to that of the previous step.
+    To obtain link utilization, ``simulator`` re-simulates each traced step message by message.
     """
 
     def __init__(self, trace: PerfettoTrace, simulator: StepSimulator) -> None:
@@ -29,7 +28,7 @@ class StepTracer:
         self._last: tuple[StepTiming, LinkUtilization] | None = None
 
     def add(self, step: int, ops: StepOps, times: StepTimes) -> None:
-        """Add a step's timeline and network link utilization to the Perfetto trace, unless it has enough steps."""
+        """Add a step's operations (``ops``), at their simulated ``times``, and its link utilization to the trace."""
         was_full = self._trace.full
         self._trace.add_step(step, times)
         if was_full:
@@ -59,7 +58,10 @@ class StepTracer:
         return count <= MAX_TRACED_MESSAGES
 
     def _link_utilization(self, ops: StepOps, step: int, start: float) -> LinkUtilization:
-        """Return the link utilization during a step, with times in seconds from the start of the step."""
+        """Simulate a step's operations message by message, and return each network link's utilization over time.
+
+        ``start`` is the simulated time in seconds at which the step begins. The returned times are relative to it.
+        """
         samples: dict[float, Floats] = {0.0: np.zeros(len(self._simulator.network.links))}
 
         def watch(time: float, used: Floats) -> None:
