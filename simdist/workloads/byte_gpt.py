@@ -98,7 +98,7 @@ class ByteGPT(Workload):
 
     @property
     def hidden_size(self) -> int:
-        """Hidden size of the MLP, with the default resolved."""
+        """Hidden size of the MLP: the ``hidden`` setting, or if that is None a default derived from ``width``."""
         if self.hidden is not None:
             return self.hidden
         if self.mlp == "relu2":
@@ -143,7 +143,7 @@ class ByteGPT(Workload):
 
 
 class ByteGPTTask(BaseDecoderTask):
-    """A byte-level transformer with its training text loaded. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
+    """The byte-level GPT as a trainable task: it provides initial parameters, batches of text and the loss function."""
 
     unit = "bytes"
     _counting_device = None

@@ -26,7 +26,7 @@ EPS = 1e-5
 
 
 class PositionTables(NamedTuple):
-    """Position-dependent constants of attention.
+    """Precomputed rotary embedding (RoPE) tables and the causal attention mask for one sequence length.
 
     Attributes:
         cos: cosines of the rotary angles, [context, head_dim / 2].
@@ -42,7 +42,10 @@ class PositionTables(NamedTuple):
 def make_position_tables(
     context: int, size: int, base: float, dtype: torch.dtype, device: torch.device
 ) -> PositionTables:
-    """Return the rotary tables (Su et al., arXiv 2104.09864) for head size ``size``, and the causal mask."""
+    """Return the cosines and sines of rotary embeddings (RoPE, arXiv 2104.09864) and a boolean causal mask.
+
+    ``context`` is the sequence length, ``size`` the head dimension, and ``base`` the RoPE theta, such as 10000.
+    """
     frequencies = base ** (-torch.arange(0, size, 2, dtype=torch.float64, device=device) / size)
     angles = torch.outer(torch.arange(context, dtype=torch.float64, device=device), frequencies)
     mask = torch.ones(context, context, dtype=torch.bool, device=device).triu(1)
@@ -50,7 +53,7 @@ def make_position_tables(
 
 
 def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
-    """Apply rotary embeddings to ``x`` [..., context, head_dim], pairing element i with element i + head_dim / 2."""
+    """Apply RoPE to ``x`` [..., context, head_dim] with the tables ``at``, pairing element i with i + head_dim / 2."""
     a, b = x.chunk(2, dim=-1)
     return torch.cat((a * at.cos - b * at.sin, a * at.sin + b * at.cos), dim=-1)
 
@@ -69,12 +72,12 @@ def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
 
 
 def linear(x: Tensor, params: Params, name: str) -> Tensor:
-    """Apply the linear layer ``name``, with its bias if ``params`` contains one."""
+    """Apply a linear layer to ``x``, using ``params["{name}.weight"]`` and, if present, ``params["{name}.bias"]``."""
     return F.linear(x, params[f"{name}.weight"], params.get(f"{name}.bias"))
 
 
 def make_unfused_attention(mask: Tensor) -> Attention:
-    """Return a causal attention function built from explicit matmuls and a softmax.
+    """Return an attention function ``(q, k, v) -> output`` of plain matmuls; ``mask`` is true at the scores to hide.
 
     Fused CPU kernels are avoided: they either lack a ``torch.func.vmap`` batching rule or round differently.
     """
@@ -88,11 +91,10 @@ def make_unfused_attention(mask: Tensor) -> Attention:
 
 
 def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    """Run a fused attention kernel (arXiv 2307.08691) on a GPU, or on meta tensors for counting FLOPs and memory.
+    """Compute causal attention with a fused kernel (FlashAttention, arXiv 2307.08691). The result has ``q``'s shape.
 
-    The scores are recomputed in the backward pass instead of being saved. On meta tensors, query heads that share a key
-    head are concatenated along the sequence, as in grouped-query kernels. By convention, the FLOP count includes masked
-    scores.
+    ``q`` is [batch, kv_heads, group, context, head_dim]; ``k`` and ``v`` are [batch, kv_heads, context, head_dim]. Meta
+    tensors are supported for counting memory and FLOPs, which by convention include masked scores.
     """
     if q.is_meta:
         out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]
@@ -153,13 +155,15 @@ def transformer_block(
     scatter: Callable[[Tensor], Tensor] = lambda x: x,
     active_experts: int | None = None,
 ) -> Tensor:
-    """Run one pre-norm transformer block on the residual stream ``x``.
+    """Run one pre-norm transformer block on the hidden states ``x`` [batch, context, width], and return the new ones.
 
     Args:
         params: The ``.weight`` and optional ``.bias`` of ``norm1``, ``attn.{q,k,v,out}``, ``norm2`` and
             ``mlp.{gate,up,down}``. The MLP is SwiGLU if ``mlp.gate`` is present, otherwise GELU. Queries and keys are
             normalized if ``attn.q_norm`` and ``attn.k_norm`` are present.
         at: Cosines and sines of the rotary angles, or None to skip rotary embeddings.
+        heads, kv: The numbers of query heads and of key/value heads.
+        attend: The attention function ``(q, k, v) -> output``, such as :func:`fused_attention`.
         gather, scatter: Applied to the input and to the output of attention and of the MLP, for sequence parallelism.
         active_experts: The number of experts per token if the MLP is a mixture of experts, with ``mlp.router``.
     """

@@ -1,4 +1,4 @@
-"""The part of the built-in decoders that does not depend on their architecture: batches, layers, FLOPs and memory."""
+"""Base class of the built-in decoder-only language models, which provides batches, loss, FLOP and memory estimates."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -71,14 +71,17 @@ class BaseDecoderTask(Task):
 
     @abstractmethod
     def _apply_block(self, tables: PositionTables, params: Params, x: Tensor) -> Tensor:
-        """Run a transformer block on the hidden states ``x``. The names in ``params`` lack ``blocks.<index>.``."""
+        """Run a transformer block on ``x``, given RoPE ``tables`` and ``params`` keyed by names within the block."""
 
     @abstractmethod
     def _read_out(self, params: Params, x: Tensor) -> Tensor:
         """Apply the final norm and the output head to ``x``, and return logits [batch, context, vocabulary]."""
 
     def _attach_text(self, text: WindowSampler, validation_batches: int, repeat: bool) -> None:
-        """Take training and validation batches from ``text``. Without this call, only costs can be estimated."""
+        """Use ``text`` as the source of training batches and of ``validation_batches`` fixed validation batches.
+
+        ``repeat`` suppresses the warning that a step samples more examples than the training data contains.
+        """
         self._text = text
         self.data_hash = text.sha256
         self.notes = text.notes
@@ -118,7 +121,7 @@ class BaseDecoderTask(Task):
         return cross_entropy(self._read_out(params, x), batch[0][:, 1:], self.output_dtype)
 
     def _build_units(self, root: tuple[ParamSpec, ...], blocks: Sequence[tuple[ParamSpec, ...]]) -> tuple[Unit, ...]:
-        """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
+        """Group the parameters into FSDP units with FLOP counts: ``root`` (embedding, head), then one per block."""
         batch, length, width = self._stream_shape
         x = torch.zeros(1, length, width, device=self._counting_device, requires_grad=True)
         tokens = x.new_zeros((1, self._context + 1), dtype=torch.int64)
@@ -129,7 +132,7 @@ class BaseDecoderTask(Task):
         return (head.unit("root", root), *(block.unit(f"blocks.{i}", specs) for i, specs in enumerate(blocks)))
 
     def _mask_attention(self, block: PassCost) -> PassCost:
-        """Return a transformer block's FLOP counts, not counting causally masked attention scores as executed."""
+        """Return the block's cost with its executed attention FLOPs reduced by the tiles that the causal mask skips."""
         assert block.operators is not None
         keys = min(self._window or self._context, self._context)
         share = count_attended_keys(self._context, keys) / keys

@@ -27,7 +27,7 @@ GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, 
 
 @dataclass
 class RngUsage:
-    """A flag that tells, after a ``with seed_global_rngs(..., watched=True)`` block, if it drew random numbers."""
+    """Yielded by ``seed_global_rngs(key, watched=True)``; afterwards ``used`` says if the block drew random numbers."""
 
     used: bool = False
 
@@ -91,7 +91,7 @@ def preserve_global_rngs() -> Iterator[None]:
 
 
 def _states() -> list[object]:
-    """Return a snapshot of the global RNG states that supports ``==``."""
+    """Return the current states of the global torch, NumPy and ``random`` RNGs, as a list to compare with ``==``."""
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     numpy_state = _random.get_bit_generator().state["state"]
     torch_states: list[object] = [
@@ -101,14 +101,11 @@ def _states() -> list[object]:
 
 
 def sample_indices(seed: int, purpose: str, step: int, first: int, count: int, below: int) -> torch.Tensor:
-    """Sample ``count`` dataset indices in ``[0, below)``, starting at position ``first`` of a step's global batch.
+    """Return ``count`` random dataset indices in ``[0, below)``, sampled with replacement, as an int64 tensor.
 
-    Sampling is with replacement. Each index depends on the example's position in the global batch, not on the worker,
-    so one worker with batch size 16 and four workers with batch size 4 see the same examples. Philox (Salmon et al., SC
-    2011) can jump directly to the n-th number. The modulo bias is below 1e-9.
-
-    Returns:
-        An int64 tensor of shape [count].
+    They are entries ``first`` to ``first + count - 1`` of a random sequence determined by ``seed``, ``step`` and the
+    label ``purpose``, such as ``"batch"``. One worker with batch size 16 and four workers with batch size 4 therefore
+    see the same examples. Philox (Salmon et al., SC 2011) can jump directly to entry ``first``.
     """
     key = int.from_bytes(hashlib.blake2b(f"{seed}/{purpose}/{step}".encode(), digest_size=16).digest(), "little")
     # Philox yields four numbers per counter value.
@@ -118,7 +115,7 @@ def sample_indices(seed: int, purpose: str, step: int, first: int, count: int, b
 
 
 def generator_checksum(x: Any) -> int:
-    """Return a checksum of a random generator's state."""
+    """Return a checksum of the state of ``x``, a torch, NumPy or ``random`` generator, to detect if it was used."""
     if isinstance(x, torch.Generator):
         return checksum(x.get_state())
     if isinstance(x, random.SystemRandom):
@@ -132,7 +129,10 @@ def generator_checksum(x: Any) -> int:
 
 
 def capture_generator(x: Any) -> Callable[[], object] | None:
-    """Return a function that restores a random generator to its current state, or None if it has no state."""
+    """Return a function that resets the torch, NumPy or ``random`` generator ``x`` to its current state.
+
+    Returns None for ``random.SystemRandom``, which has no state.
+    """
     if hasattr(x, "set_state"):  # torch.Generator and RandomState
         return partial(x.set_state, x.get_state())
     if isinstance(x, random.Random):
@@ -142,7 +142,7 @@ def capture_generator(x: Any) -> Callable[[], object] | None:
 
 
 def _serialize_state(state: Any) -> str:
-    """Serialize nested dicts to a string, using checksums for arrays because ``repr`` truncates them."""
+    """Convert a NumPy RNG state (nested dicts) to a string for hashing, with each array replaced by its checksum."""
     if isinstance(state, Mapping):
         return str({key: _serialize_state(value) for key, value in state.items()})
     return str(zlib.crc32(state.tobytes())) if isinstance(state, np.ndarray) else repr(state)

@@ -20,8 +20,8 @@ class StagePass(NamedTuple):
     Attributes:
         outputs: The floating-point tensors that are sent to the next stage, detached. The last stage returns the loss.
         buffers: The stage's buffers after the pass.
-        backward: Maps the gradients of ``outputs`` to those of the inputs and of the trained parameters, omitting
-            parameters that were not used. It can be called only once, even after later forward passes.
+        backward: Maps the gradients of ``outputs`` to (input gradients, gradients of the used trainable parameters by
+            name). It can be called only once, and remains valid after later forward passes.
     """
 
     outputs: Tensors
@@ -49,9 +49,9 @@ class Stage(ABC):
         """Run this pipeline stage's forward pass, deterministically and without modifying the arguments.
 
         Args:
-            params: The stage's full parameters, in the compute dtype.
+            params: The stage's unsharded parameters by name, in the compute dtype.
             inputs: The previous stage's outputs; empty for the first stage.
-            micro: The micro-batch, which every stage reads for itself.
+            micro: The micro-batch's data and RNG key, which every stage receives directly.
             trained: Names of the parameters that need gradients.
         """
 
@@ -59,7 +59,10 @@ class Stage(ABC):
 def record_pass(
     forward: Callable[[Params, Tensors], Tensors], params: Params, inputs: Tensors, trained: Collection[str]
 ) -> StagePass:
-    """Run a pipeline stage's pure ``forward`` function, and return its outputs with a function that runs backward."""
+    """Run a pipeline stage's ``forward(params, inputs)``; return its outputs and a function that runs backward.
+
+    That function computes the gradients of ``inputs`` and of the parameters whose names are in ``trained``.
+    """
     leaves = {name: x.detach().requires_grad_(name in trained) for name, x in params.items()}
     inputs = tuple(x.detach().requires_grad_() for x in inputs)
     outputs = forward(leaves, inputs)
@@ -75,7 +78,7 @@ def record_pass(
 
 
 class Layer(NamedTuple):
-    """One segment of the forward pass of a model that passes a single tensor from segment to segment.
+    """One layer of a sequential model, such as the embedding or a transformer block. Pipeline stages chain layers.
 
     Attributes:
         params: Names of the parameters that the layer uses.
@@ -89,7 +92,10 @@ class Layer(NamedTuple):
 
 
 def run_layers(layers: Sequence[Layer], params: Params, batch: Any, x: Tensor | None = None) -> Tensor:
-    """Return the output of consecutive layers for the input ``x``."""
+    """Run ``layers`` in order on ``batch``, and return the last one's output, which is the loss at the model's end.
+
+    ``x`` is the output of the preceding layer, or None if ``layers`` starts at the beginning of the model.
+    """
     for layer in layers:
         x = layer.forward(params, x, batch)
     assert x is not None

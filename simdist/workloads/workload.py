@@ -53,9 +53,8 @@ class ParamSpec:
     of such weights (experts). Every one-dimensional parameter is a ``vector``.
 
     Attributes:
-        trained: False for a frozen parameter, which is stored and gathered as usual but has no gradient.
-        reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
-            not change.
+        trained: False for a frozen parameter (``requires_grad=False``), which is still stored and all-gathered.
+        reached: False if the loss never depends on the parameter, so that its ``grad`` stays None.
         always: False if some batches produce no gradient for the parameter.
         _placement: How tensor and expert parallelism divide the parameter. ``shape`` is then that of one part.
     """
@@ -70,12 +69,12 @@ class ParamSpec:
 
     @property
     def placement(self) -> Placement:
-        """How tensor and expert parallelism divide the parameter."""
+        """How tensor and expert parallelism split the parameter: the numbers of parts and the sliced dimension."""
         return self._placement
 
     @property
     def moves(self) -> bool:
-        """Whether training changes the parameter."""
+        """Whether training updates the parameter, that is, it is not frozen and the loss depends on it."""
         return self.trained and self.reached
 
 
@@ -111,12 +110,12 @@ class Unit:
 
     @property
     def operators(self) -> tuple[PassOperators | None, PassOperators | None]:
-        """FLOP, element and call totals of the matmul and attention kernels in (forward, backward); None if unknown."""
+        """The FLOP, element and kernel counts of this FSDP unit's (forward, backward) passes; None where unknown."""
         return self._operators
 
 
 class Footprint(NamedTuple):
-    """Activation memory in bytes of one segment (an uninterrupted piece of an FSDP unit's call) on one worker.
+    """Activation memory, in bytes per worker, of the forward and backward pass of one model part, such as a block.
 
     Each value is relative to the memory in use when the segment starts. The forward pass starts once the input exists,
     and the backward pass once the output gradient has replaced the output.
@@ -137,12 +136,12 @@ class Footprint(NamedTuple):
 
 
 class Task(LegacyTask, ABC):
-    """A model, its loaded data and its loss, as functions of a dict of parameters on one device and in one dtype.
+    """A model and its loaded data in functional form: initial parameters, batches and ``loss(params, batch)``.
 
     Attributes:
         units: The FSDP units in forward order, root first. Every parameter belongs to exactly one.
-        stretches: The segments (uninterrupted pieces of unit calls) of a forward pass in execution order, including the
-            root's computation. None means one segment per unit, with the root last.
+        stretches: The parts of the forward pass in execution order, each of which stays within one FSDP unit. None
+            means one part per unit, with the root last.
         data_hash: SHA-256 of the training data, recorded in ``environment.json``.
         samples_per_step: Number of examples (for text, bytes or tokens) in one worker's batch.
         unit: What ``samples_per_step`` counts, such as ``tokens``.
@@ -152,7 +151,7 @@ class Task(LegacyTask, ABC):
             of the concatenation must equal the mean of the separate losses for all parameter values, and the model must
             not draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
         vectorises: Whether the loss is safe under ``torch.func.vmap``.
-        audited: Whether ``joins`` was declared by the user, so that it is periodically checked against separate losses.
+        audited: Whether to check ``joins`` periodically against separately computed losses, because a user declared it.
         output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
@@ -168,10 +167,9 @@ class Task(LegacyTask, ABC):
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
         differs_from_plan: Whether batch shapes are known to differ from those that cost estimates (``simdist plan``)
             assume.
-        tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
-            parallelism.
+        tensor_split: The collectives of tensor parallelism, if the task is one rank's part of such a model, or None.
         expert_split: Like ``tensor_split``, for expert parallelism.
-        label_counter: Gives the weight of a micro-batch in a step, or is None for equal weights.
+        label_counter: Counts a micro-batch's labels to weight its loss within a step, or is None for equal weights.
     """
 
     units: tuple[Unit, ...]
@@ -212,43 +210,45 @@ class Task(LegacyTask, ABC):
         return {}
 
     def constants(self) -> dict[str, Tensor]:
-        """Return the buffers that training does not update. DDP broadcasts these as well."""
+        """Return by name the model's buffers that training never updates, which DDP nevertheless broadcasts."""
         return {}
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return micro-batch number ``slot`` of training step ``step``.
+        """Return the data of one micro-batch of training step ``step``; ``slot`` is its index across all workers.
 
-        A slot is a worker or, with gradient accumulation, one micro-batch of a worker. Tensor shapes may vary between
-        batches only if :attr:`scale_costs` is set. Examples depend only on their position in the step's global batch:
-        slot 1 with batch size 4 gets examples 4 to 7, the same as slots 2 and 3 with batch size 2.
+        Examples depend only on their position in the step's global batch: slot 1 with batch size 4 gets examples 4 to
+        7, the same as slots 2 and 3 with batch size 2. Shapes may vary between batches only if :attr:`scale_costs` is
+        set.
         """
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
-        """Divide the training data into ``count`` disjoint shards as ``partition`` says. The default always raises.
+        """Split the training data into ``count`` disjoint shards by the method ``partition``, such as by label.
 
-        Raises:
-            InputError: If the data cannot be divided in this way.
+        Raises InputError if the data cannot be split in this way, as the base implementation always does.
         """
         raise InputError(f"workload.partition: got {partition.name} for data that cannot be divided; expected null")
 
     def shard_sizes(self, default_count: int) -> tuple[int, ...]:
-        """Return the number of examples in each data shard.
+        """Return the number of examples in each shard of the training data.
 
-        If the training data is not divided, there are ``default_count`` shards, each of which is all the data (1
-        example if unknown).
+        If the data is not sharded, return the size of the whole dataset (1 if unknown) ``default_count`` times.
         """
         return (self.examples or 1,) * default_count if self.data_shards is None else self.data_shards.sizes
 
     def shard_batch(self, data_shard: int, slot: int, step: int) -> Any:
-        """Return micro-batch ``slot`` of ``step`` from shard ``data_shard`` of the data, or from all if undivided.
+        """Return a micro-batch of ``step`` drawn from shard number ``data_shard`` of the data (all data if unsharded).
 
-        To train on a chosen shard, pass ``data_shard`` to ``Replica.train`` or ``Job.objective``, which call this.
+        ``slot`` is the micro-batch's index across all workers, as in :meth:`batch`. To train on a chosen shard, pass
+        ``data_shard`` to ``Replica.train`` or ``Job.objective``, which call this method.
         """
         return self.batch(slot, step) if self.data_shards is None else self.data_shards.sample(data_shard, slot, step)
 
     def worker_batch(self, slot: int, slots_per_worker: int, step: int, data_shard: int | None = None) -> Any:
-        """Return micro-batch ``slot`` of ``step`` from shard ``data_shard``, by default from its worker's own data."""
+        """Return a worker's micro-batch of ``step``, from its own part of the data unless ``data_shard`` selects one.
+
+        ``slot`` is the micro-batch's index across all workers, each of which has ``slots_per_worker`` of them per step.
+        """
         if data_shard is not None:
             return self.shard_batch(data_shard, slot, step)
         if self.data_shards is None:
@@ -270,11 +270,11 @@ class Task(LegacyTask, ABC):
 
     @property
     def differentiate(self) -> ForwardBackwardFn | None:
-        """A function that computes a micro-batch's loss and gradients itself, or None to use autograd."""
+        """A custom function that runs a micro-batch's forward and backward pass, or None (default) to use autograd."""
         return None
 
     def differentiate_with_graph(self, loss: Tensor, params: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the gradients of a loss from :meth:`forward` with ``create_graph=True``, omitting unused params."""
+        """Return the gradients of ``loss`` by parameter name, computed with ``create_graph=True``; omit unused ones."""
         leaves = {name: x for name, x in params.items() if x.requires_grad}
         grads = torch.autograd.grad(loss, list(leaves.values()), create_graph=True, allow_unused=True)
         return {name: x for name, x in zip(leaves, grads, strict=True) if x is not None}
@@ -284,20 +284,17 @@ class Task(LegacyTask, ABC):
         return self.judge(params, buffers, batch)
 
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
-        """Return a function that computes many workers' losses at once, faster than ``vmap``, or None if none exists.
+        """Return a faster alternative to ``vmap`` of the loss over workers, or None if the model has none.
 
-        Its inputs have a leading dimension for the workers. It is used for gradients and validation if ``vectorises``
-        is set.
-
-        Args:
-            dtype: The dtype of the parameters in the forward pass, or None for the run's.
+        The function maps ``(params, batch)`` with a leading worker dimension to losses of shape [workers]. It is used
+        only if :attr:`vectorises` is set. ``dtype`` is the dtype of ``params``, or None for the run's dtype.
         """
         return None
 
     def list_layers(self) -> Sequence[Layer] | None:
-        """Return the model and loss as a chain of layers that pass on one tensor, or None if they have no such form.
+        """Return the model and loss as a sequence of layers for pipeline parallelism, or None if it is not sequential.
 
-        There must be one layer per forward segment: an entry of :attr:`stretches`, or by default an FSDP unit.
+        Each layer passes one tensor to the next. There must be one per entry of :attr:`stretches`, or per FSDP unit.
         """
         return None
 
@@ -309,8 +306,7 @@ class Task(LegacyTask, ABC):
         """Split the model into pipeline stages, by default by cutting the chain of layers from :meth:`list_layers`.
 
         Args:
-            starts: For each stage after the first, the index of its first layer (forward segment), which begins an FSDP
-                unit.
+            starts: For each stage after the first, the index of its first layer, which must begin an FSDP unit.
 
         Raises:
             InputError: If the model cannot be split there.
@@ -326,7 +322,7 @@ class Task(LegacyTask, ABC):
         return [LayerStage(layers[first:end]) for first, end in zip((0, *starts), (*starts, None), strict=True)]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        """Return the activation memory of each part of the forward pass (:attr:`stretches`), or None if unknown.
+        """Return the activation memory of each model part, such as a block, in forward order, or None if unknown.
 
         Args:
             dtype: The dtype of the forward and backward passes.
@@ -338,7 +334,7 @@ class Task(LegacyTask, ABC):
     def around(self, draw: RngKey) -> AbstractContextManager[object]:
         """Return a context manager to wrap one forward and backward pass, such as one that seeds the global RNGs.
 
-        ``draw`` identifies the pass's step and micro-batch.
+        ``draw`` holds the pass's step and micro-batch index, from which to derive a seed. The default does nothing.
         """
         return nullcontext()
 
@@ -357,15 +353,14 @@ class Task(LegacyTask, ABC):
         return {}
 
     def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
-        """Return a trained model under its own names and shapes, as ``nn.Module.state_dict`` does.
+        """Convert the trained tensors to a state dict that the original model can load. The default returns ``values``.
 
-        Args:
-            values: All unsharded parameters and buffers, named as by :meth:`initial` and :meth:`buffers`.
+        ``values`` holds all unsharded parameters and buffers, named as by :meth:`initial` and :meth:`buffers`.
         """
         return values
 
     def save_config(self, folder: Path) -> None:
-        """Write to ``folder`` what loading the model needs besides its state dict, such as a tokenizer or adapter."""
+        """Write to ``folder`` the files needed to load the model besides its state dict, such as a tokenizer."""
 
 
 class Size(NamedTuple):
@@ -383,13 +378,13 @@ class Size(NamedTuple):
 
     @classmethod
     def of(cls, specs: Iterable[ParamSpec], times: int = 1) -> Size:
-        """Return the tensor and element counts of the parameters ``specs``, multiplied by ``times``."""
+        """Return the number of tensors and total number of elements in ``times`` copies of the parameters ``specs``."""
         sizes = [math.prod(spec.shape) for spec in specs]
         return cls(times * len(sizes), times * sum(sizes))
 
 
 class Workload(Settings, ABC):
-    """Settings of a model, its data and its loss."""
+    """Base class for the settings of a model, its data and its loss, from which :meth:`build` creates a ``Task``."""
 
     name: str
     #: Unit of the loss, for axis labels.
@@ -398,11 +393,11 @@ class Workload(Settings, ABC):
     saves_model: ClassVar[bool] = False
 
     def list_user_functions(self) -> dict[str, str]:
-        """Return the import paths of the user's functions that determine a batch's loss, keyed by setting name."""
+        """Map each setting that names a user function affecting the loss to that function's import path."""
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return how many activation elements in the model's size estimate a GPU's fused kernels do not store."""
+        """Return how many of the activation elements counted by :meth:`size` are not stored if attention is fused."""
         return 0
 
     def size(self) -> Size:

@@ -44,12 +44,15 @@ class WindowSampler:
         self._device = device
 
     def batch(self, slot: int, step: int) -> Tensor:
-        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, as windows at random offsets."""
+        """Return random token windows [batch, context + 1] for ``step``; ``slot`` is the global micro-batch index."""
         starts = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return self._read_windows(self._corpus.training, starts)
 
     def split_data(self, partition: Partition, count: int, to_batch: Callable[[Tensor], Any]) -> DataShards:
-        """Divide the training text into ``count`` disjoint shards. ``to_batch`` turns token windows into a batch."""
+        """Split the training text into ``count`` disjoint shards by the method ``partition``, such as by file.
+
+        ``to_batch`` converts a tensor of token windows [batch, context + 1] to the model's batch format.
+        """
         from simdist.workloads.data.corpus_partition import split_corpus
 
         return split_corpus(
@@ -63,7 +66,7 @@ class WindowSampler:
         )
 
     def validation(self, batches: int) -> list[tuple[Tensor]]:
-        """Return batches of evenly spaced validation windows, interleaved so that each batch spans the whole split.
+        """Return ``batches`` validation batches, each a 1-tuple of evenly spaced token windows [8, context + 1].
 
         Raises:
             InputError: If the validation split has too few distinct windows.
