@@ -1,4 +1,4 @@
-"""Device-independent descriptions of compute work: operation classes, dtypes, costs and the operators of a pass."""
+"""Device-independent types that describe compute work (FLOPs, memory traffic, kernels), used to estimate its time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _OPTIONAL_PARTS = (
 
 
 def to_matmul_dtype(dtype: object) -> MatmulDtype:
-    """Return the matmul dtype name for a torch dtype or its name, or "" if devices have no matmul rate for it.
+    """Return the name under which device specs list the matmul FLOP/s for ``dtype``, or "" if there is none.
 
     >>> to_matmul_dtype("torch.bfloat16"), to_matmul_dtype("float8_e4m3fn"), to_matmul_dtype("int8")
     ('bfloat16', 'float8', '')
@@ -66,16 +66,15 @@ class CodingCost:
 
 @dataclass(frozen=True)
 class GradientReadiness:
-    """Size of one parameter's gradient and the point in the backward pass at which it is ready.
+    """When one parameter's gradient becomes ready during backward, used to simulate DDP's overlap of communication.
 
-    A segment is a part of an FSDP unit's pass that enters no other unit. The root unit can have one segment before and
-    one after all other units.
+    A segment is a stretch of backward that stays within one FSDP unit. A transformer block has one; the root unit can
+    have two, one for the output head and one for the embedding.
 
     Attributes:
-        numbers: number of elements.
-        done: fraction of the FSDP unit's current backward segment that has run when the gradient is ready.
-        passes_left: number of the unit's backward segments that run after the current one. If the unit does not have
-            that many, the gradient is ready in the unit's first backward segment.
+        numbers: number of elements in the gradient.
+        done: fraction (0 to 1) of the gradient's segment that has run when the gradient is ready.
+        passes_left: number of the unit's segments that run after the gradient's. If too large, the first one is meant.
         registered: 1-based position of the parameter in the model's registration order, in which DDP fills its buckets
             if a step can leave parameters unused. 0 if every step uses all parameters.
     """
@@ -88,15 +87,15 @@ class GradientReadiness:
 
 @dataclass(frozen=True)
 class Scope:
-    """The parameters that an operation works on, which tell the timing simulation when the operation can start.
+    """The model parameters that a logged collective or computation works on, used to simulate when it can start.
 
     The operation waits only for the gradients of these parameters and for earlier operations on them.
 
     Attributes:
         parameters: the index of each parameter in the model.
         units: the name of each parameter's FSDP unit.
-        grain: the smallest number of parameters for which the operation can run separately. If it is less than
-            ``len(parameters)``, all parameters must have the same size.
+        grain: the smallest batch, in parameters, into which the operation can be split so that each batch starts once
+            its own gradients are ready. If it is less than ``len(parameters)``, all parameters must have the same size.
         owners: the number of workers that divide the parameters among themselves and compute in parallel.
         is_batched: whether a computation launches its kernels once for all parameters, instead of once for each.
     """
@@ -134,7 +133,7 @@ FULL_RECOMPUTE = RecomputeFractions()
 
 
 class PassOperators(NamedTuple):
-    """Device-independent totals over the operators of a forward or backward pass. Only bytes depend on the dtype.
+    """FLOP, element and kernel counts of the matmuls and attention in a forward or backward pass, to estimate its time.
 
     Elementwise operators are not counted, because their number depends on the kernels that a device selects. Their
     memory traffic is estimated from the output sizes of matmuls and attention. Fields marked (launch) are recorded only
@@ -174,11 +173,14 @@ class PassOperators(NamedTuple):
     eager_bytes: float = 0.0
 
     def mark_eager(self) -> PassOperators:
-        """Return these operator totals marked as eager mode, without the estimate of elementwise memory traffic."""
+        """Return a copy of these counts with all matmul and attention calls marked as eager (not ``torch.compile``).
+
+        ``activations`` and ``weights`` become 0, because eager memory traffic is counted in ``eager_bytes`` instead.
+        """
         return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
-        """Return these operator totals with all operators marked as running under ``torch.compile``."""
+        """Return a copy whose ``compiled_*`` fields count the whole pass as running under ``torch.compile``."""
         return self._replace(
             compiled_attention=self.attention_executed - self.tuned_attention,
             compiled_activations=self.activations,
@@ -186,7 +188,7 @@ class PassOperators(NamedTuple):
         )
 
     def serialize(self) -> dict[str, float]:
-        """Return the pass's FLOP, element and call counts by field name, omitting optional fields that are zero."""
+        """Return the fields as a dict for JSON, omitting optional ones, such as ``compiled_calls``, that are zero."""
         return {name: total for name, total in self._asdict().items() if total or name not in _OPTIONAL_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
@@ -208,12 +210,12 @@ def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None
 def derive_backward(
     forward: PassOperators, forward_flops: float, backward_flops: float, attention_ratio: float = 2.0
 ) -> PassOperators:
-    """Estimate a backward pass's FLOP, element and call counts from those of its ``forward`` pass.
+    """Estimate the FLOP, element and kernel counts of a backward pass, given ``forward`` and both passes' total FLOPs.
 
     The backward pass of a matmul is two matmuls on operands of the same shapes, or one if the weight is frozen.
 
     Args:
-        attention_ratio: The FLOPs of attention in ``backward_flops``, relative to those in the forward pass.
+        attention_ratio: The ratio of attention's backward FLOPs to its forward FLOPs that ``backward_flops`` assumes.
     """
     if not backward_flops:
         return PassOperators()

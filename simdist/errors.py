@@ -53,9 +53,9 @@ class RunError(SimdistError, RuntimeError):
 
 
 class WorkersLost(RunError):
-    """A loss of worker processes, because they were killed, ran out of memory or lost their node.
+    """Raised when processes that run the workers were killed, ran out of memory or lost their node.
 
-    The run restarts from its last checkpoint on new processes, as often as the scenario's ``engine.retries`` allows.
+    The run restarts from its last checkpoint on new processes, at most ``engine.retries`` times per checkpoint.
     """
 
 
@@ -104,7 +104,7 @@ def suggest(got: str, known: Iterable[str]) -> str:
 
 
 def join_first(names: Sequence[str], limit: int) -> str:
-    """Join up to ``limit`` names with commas, and count the others, as in ``a, b and 3 more``."""
+    """Join the first ``limit`` names with commas and append the number omitted, as in ``a, b and 3 more``."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 

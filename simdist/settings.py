@@ -25,28 +25,33 @@ if TYPE_CHECKING:
 else:
 
     class Coerced:
-        """Annotation for a field that stores a ``T`` but accepts other inputs. At run time, ``Coerced[T]`` is ``T``."""
+        """Annotation for a pydantic field that stores a ``T`` but accepts other inputs, such as ``"5ms"`` for a float.
+
+        It only informs type checkers: at run time, ``Coerced[T]`` is ``T``, and a validator does the conversion.
+        """
 
         def __class_getitem__(cls, item: Any) -> Any:
             return item
 
 
 def is_built_in(component: object) -> bool:
-    """Return whether a class, or an object's class, is defined in simdist and so covered by its tests."""
+    """Return whether ``component``, a class or an instance, comes from simdist itself rather than from user code."""
     return (component if isinstance(component, type) else type(component)).__module__.startswith("simdist.")
 
 
 def declares(component: object, flag: str) -> bool:
-    """Return whether ``component``'s attribute ``flag`` is true. A non-simdist class must set it, not inherit it."""
+    """Return whether ``component``'s attribute named ``flag`` is true and can be trusted.
+
+    A user's subclass may break what its base class promises, so it must set the attribute in its own class body.
+    """
     return bool(getattr(component, flag)) and (flag in vars(type(component)) or is_built_in(component))
 
 
 class Settings(BaseModel):
-    """Base of all configuration: a frozen pydantic model. Unknown keys, NaN and infinity raise ``InputError``.
+    """Base class of all configuration: a frozen pydantic model. Unknown keys, NaN and infinity raise ``InputError``.
 
     Attributes:
-        former: removed keys, each with the error message to show when it is used. A removed key whose value is null in
-            a saved configuration is ignored.
+        former: maps each key that was removed from simdist to the error message shown if it is still used.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
@@ -71,7 +76,7 @@ class Settings(BaseModel):
         __init__.__pydantic_base_init__ = True
 
     def as_text(self) -> str | None:
-        """Return these settings as one string for a configuration file, or None to save them as a mapping."""
+        """Return a one-string form of these settings to save in YAML, or None (default) to save them as a mapping."""
         return None
 
 
@@ -123,7 +128,7 @@ def _zero_or_more(value: float) -> float:
 
 
 def _in_float32_range(value: float) -> float:
-    """Reject values that would underflow or overflow in a float32 tensor."""
+    """Return ``value`` if it is zero or in the range of positive normal float32 numbers; otherwise raise ValueError."""
     least, most = _FLOAT32_RANGE
     if value and not least <= value <= most:
         raise ValueError(f"got {value!r}; expected a number from {least:g} to {most:g}, the range of float32")

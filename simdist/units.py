@@ -67,7 +67,7 @@ def normalize_characters(text: str) -> str:
 
 
 def normalize_number(text: str) -> str:
-    """Normalize the characters of a quantity, and remove spaces or apostrophes between its thousands.
+    """Return text such as a rate with Unicode look-alikes made plain and thousands separators (space, ``'``) removed.
 
     >>> normalize_number("1 250.5 Mbit/s")
     '1250.5 Mbit/s'
@@ -83,7 +83,7 @@ def _separator_hint(text: str) -> str:
 
 
 def _parse_plain_number(value: Any, kind: str, example: str) -> float | None:
-    """Return a plain number as a float, or None for a string that needs unit parsing."""
+    """Return ``float(value)``, or None for a string such as ``"5ms"``. ``kind`` and ``example`` word the ValueError."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError(f"got {value!r}; expected a {kind} such as {example}")
     try:
@@ -98,7 +98,10 @@ def _parse_plain_number(value: Any, kind: str, example: str) -> float | None:
 
 
 def _check_range(number: float, limits: tuple[float, float], value: Any, kind: str, unit: str) -> float:
-    """Return a number after checking that it is zero or that its magnitude is within ``limits``."""
+    """Return ``number`` if it is zero or its magnitude is within ``limits`` (min, max); otherwise raise ValueError.
+
+    The message quotes the user's input ``value``, its ``kind`` (such as ``"rate"``) and the ``unit`` of the limits.
+    """
     least, most = limits
     if number and not least <= abs(number) <= most:
         raise ValueError(f"got {value!r}; expected a {kind} from {least:g} to {most:g} {unit}")
@@ -187,7 +190,7 @@ def format_rate(bits_per_second: float) -> str:
 
 
 def format_size(size: float, digits: int | None = None) -> str:
-    """Format a size in bytes with a decimal prefix, optionally rounded to fewer than six significant ``digits``.
+    """Format a byte count with a decimal prefix (kB, MB, ...) and ``digits`` significant digits, at most six.
 
     >>> format_size(1_500_000), format_size(999_800, digits=3)
     ('1.5MB', '1MB')

@@ -1,4 +1,4 @@
-"""Translation of calls that use the signatures of earlier releases."""
+"""Backward-compatibility wrappers that let code written for earlier simdist releases pass its old arguments."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def _name_arguments(names: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
 
 def init_stack(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``Stack``'s constructor ``init``, also accepting the old ``(names, shape, rows, count, mesh, decay)``."""
+    """Convert deprecated ``Stack(names, shape, rows, count, mesh, decay)`` arguments and call the real ``init``."""
     if len(args) + len(kwargs) == 6:
         args, kwargs = (), vars(self.of(*args, **kwargs))
     init(self, *args, **kwargs)
 
 
 def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``Assignment``'s constructor ``init``, also accepting earlier releases' arguments ``(stack, rule)``."""
+    """Convert deprecated ``Assignment(stack, rule)`` arguments to the current ones and call the real ``init``."""
     if len(args) + len(kwargs) == 2:
         kwargs = _name_arguments("stack rule", args, kwargs)
         args = (kwargs["stack"].names, kwargs["stack"].shape)
@@ -43,7 +43,7 @@ def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``Job``'s constructor ``init``, also accepting the argument order of earlier releases.
+    """Convert ``Job(...)`` arguments from their deprecated order and call ``init``, the real ``Job.__init__``.
 
     The removed arguments ``gradient_rule`` and ``privacy`` are added to the job's gradient ``transforms``.
     """
@@ -61,7 +61,7 @@ def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``UnitLayout``'s constructor ``init``, also accepting the seven arguments of earlier releases.
+    """Call ``init``, the real ``UnitLayout.__init__``, adding defaults if given the deprecated seven arguments.
 
     They were ``(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``.
     """
@@ -75,7 +75,7 @@ def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwargs: Any) -> None:
-    """Call ``Unit``'s constructor ``init``, also accepting the removed argument ``activations``, by name or sixth."""
+    """Call ``init``, the real ``Unit.__init__``, and keep the deprecated argument ``activations`` as an attribute."""
     if len(args) == 6 and not isinstance(args[5], int):
         args, activations = args[:-1], args[-1]
     init(self, *args, **kwargs)
@@ -84,7 +84,7 @@ def init_unit(init: Any, self: Any, *args: Any, activations: Any = None, **kwarg
 
 
 def init_pass(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``RecordedPass``'s constructor ``init``, also accepting the old ``(gathers, compute, reductions)``."""
+    """Convert deprecated ``RecordedPass(gathers, compute, reductions)`` arguments and call the real ``init``."""
     if len(args) == 3 and isinstance(args[2], list):
         args = (*args[:2], False, args[2])
     init(self, *args, **kwargs)

@@ -38,7 +38,7 @@ _SCALARS = [
 
 
 class _UnsupportedYamlError(Exception):
-    """Valid YAML that simdist rejects, with the offending input, the expected input and the line number."""
+    """Raised for valid but unsupported YAML, such as a tag. It holds what was found, what was expected and the line."""
 
     def __init__(self, got: str, expected: str, mark: Any) -> None:
         super().__init__(got)
@@ -134,10 +134,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class _SpaceTolerantLoader(_Loader):
-    """A loader that accepts Unicode spaces, and tabs outside block indentation, wherever YAML expects a space.
-
-    The scanner finds the structure with ``peek`` and copies values with ``prefix``, so values keep their characters.
-    """
+    """A YAML loader that treats Unicode spaces, and tabs other than indentation, as ordinary spaces between tokens."""
 
     def __init__(self, text: str) -> None:
         indents = re.finditer(r"^ *(\t)[ \t]*[^\s#]", text, re.MULTILINE)
@@ -200,7 +197,7 @@ def parse_yaml(text: str, where: str) -> Any:
 
 
 def dump_yaml(data: Any) -> str:
-    """Write plain data as YAML that :func:`parse_yaml` reads back exactly, keys in the given order.
+    """Return nested dicts, lists and scalars as YAML text that :func:`parse_yaml` reads back, keeping the key order.
 
     Credentials in URLs are masked, because the text ends up in run folders and terminal output.
 

@@ -14,14 +14,12 @@ PLAN_THRESHOLD = 50_000
 
 @contextmanager
 def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
-    """Disable full garbage collections within the context, while still collecting the young generations.
+    """Disable full (generation 2) garbage collections within the context, while still collecting the young generations.
 
-    A full collection scans all live objects, which during a step include every worker coroutine and its state. With
-    4,096 workers, these scans would take a third of the step time. Few of those objects are alive between steps.
-    Short-lived cycles, such as those in a worker's forward and backward pass, are still collected promptly.
+    A full collection scans the state of every emulated worker, which with 4,096 workers takes a third of the step time.
 
     Args:
-        young_threshold: allocations between young-generation collections. Raise it only if cycles hold little memory.
+        young_threshold: allocations between young-generation collections, or None to keep the current threshold.
     """
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young_threshold or young, middle, _NEVER)
@@ -33,7 +31,7 @@ def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
 
 @contextmanager
 def freeze_imports() -> Iterator[None]:
-    """Import modules without garbage collection, then exempt all existing objects from later collections.
+    """Pause garbage collection in a ``with`` block that imports modules, then exempt all objects with ``gc.freeze``.
 
     Importing PyTorch creates hundreds of thousands of objects that live until the process ends. Every full collection,
     including those at exit, would scan them. Use this only at the start of a command.

@@ -25,13 +25,13 @@ DUPLICATE_SIGNAL_SECONDS = 0.1
 
 
 class _InterruptState(threading.local):
-    """The pending request to stop. Python runs signal handlers in the main thread, so other threads see no request.
+    """Thread-local record of whether a stop signal (Ctrl-C, SIGTERM or SIGHUP) has arrived, and how to handle it.
 
     Attributes:
-        owns_process: whether the process runs a single command, so that a second signal may end it.
+        owns_process: whether simdist runs as a CLI command, not as a library, so that a second signal may exit at once.
         notify: the function to call with the name of a deferred signal, or None if signals are not deferred.
         received_at: the monotonic time of the latest signal in seconds, or None if there was none.
-        raised: whether a KeyboardInterrupt has been raised for the request.
+        raised: whether a KeyboardInterrupt has already been raised for the signal.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ _state = _InterruptState()
 
 
 def install_signal_handlers() -> None:
-    """Install handlers that treat SIGTERM and SIGHUP like Ctrl-C, for a process that runs a single command."""
+    """Make SIGTERM and SIGHUP raise KeyboardInterrupt like Ctrl-C, for the rest of a ``simdist`` CLI process."""
     _state.owns_process = True
     for number in SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
@@ -57,10 +57,10 @@ def install_signal_handlers() -> None:
 
 @contextmanager
 def handle_signals() -> Iterator[None]:
-    """Raise KeyboardInterrupt on exit if Ctrl-C, SIGTERM or SIGHUP arrived, even if the body caught or deferred it.
+    """Context manager that raises KeyboardInterrupt on exit if Ctrl-C, SIGTERM or SIGHUP arrived during the block.
 
-    In a Python API call, the outermost context temporarily replaces the program's signal handlers, and clears the
-    request to stop on exit.
+    This holds even if the block caught or deferred the interrupt. If simdist's signal handlers are not installed yet,
+    the block installs them, and restores the previous handlers on exit.
     """
     with ExitStack() as restore:
         handlers = {number: signal.getsignal(number) for number in SIGNALS}
@@ -83,14 +83,18 @@ def handle_signals() -> Iterator[None]:
 
 @contextmanager
 def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator[None]:
-    """Let the first Ctrl-C, SIGTERM or SIGHUP only call ``notify`` with its name. Use within :func:`handle_signals`."""
+    """Context manager that postpones the first Ctrl-C, SIGTERM or SIGHUP, so that a run can finish its step and save.
+
+    The signal calls ``notify`` with its name instead of raising. Use it within :func:`handle_signals`, which raises
+    KeyboardInterrupt on exit.
+    """
     with _set_deferral(notify):
         yield
 
 
 @contextmanager
 def allow_signals() -> Iterator[None]:
-    """Let a new or deferred stop signal raise KeyboardInterrupt at once, during long work that has nothing to save."""
+    """Context manager in which Ctrl-C, SIGTERM or SIGHUP raises KeyboardInterrupt at once, even if it was deferred."""
     with _set_deferral(None):
         raise_if_interrupted()
         yield
@@ -107,12 +111,12 @@ def _set_deferral(notify: Callable[[str], None] | None) -> Iterator[None]:
 
 
 def is_interrupted() -> bool:
-    """Return whether a signal has asked the current command or Python call to stop."""
+    """Return whether Ctrl-C, SIGTERM or SIGHUP has arrived during the current CLI command or Python API call."""
     return _state.received_at is not None
 
 
 def raise_if_interrupted(*message: str) -> None:
-    """Raise ``KeyboardInterrupt(*message)`` if a signal has asked the current command or Python call to stop."""
+    """Raise ``KeyboardInterrupt(*message)`` if Ctrl-C, SIGTERM or SIGHUP arrived during this command or API call."""
     if is_interrupted():
         _state.raised = True
         raise KeyboardInterrupt(*message)

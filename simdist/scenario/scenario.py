@@ -173,12 +173,15 @@ class Scenario(Settings):
 
     @property
     def lockstep(self) -> bool:
-        """Whether the simulator advances all workers together, which requires that they issue the same operations."""
+        """Whether to run in lockstep mode, where all workers issue the same collectives and are advanced together."""
         return self.lockstep_by_default if self.engine.lockstep is None else self.engine.lockstep
 
     @property
     def lockstep_by_default(self) -> bool:
-        """Whether the settings make all workers issue the same operations, so that they can be advanced together."""
+        """Whether all workers issue the same collectives, so that the simulator can advance them together.
+
+        This is the value of :attr:`lockstep` unless the setting ``engine.lockstep`` overrides it.
+        """
         # In paced mode an actor delays its transfers in real time, but knows only its own workers' payload sizes.
         if self.network.mode == "paced" and has_unequal_payloads(self):
             return False
@@ -188,7 +191,10 @@ class Scenario(Settings):
 
     @property
     def codecs(self) -> dict[str, str]:
-        """The encoding of each kind of tensor sent, such as gradients: as set in ``wire``, or else its own dtype."""
+        """Map each kind of tensor that workers send, such as ``params`` or ``grads``, to the name of its encoding.
+
+        The encoding, such as a cast or a quantizer, is set in the ``wire`` section and defaults to the tensor's dtype.
+        """
         params = self.precision.param_dtype or self.dtype
         dtypes = {
             "params": params,
@@ -204,9 +210,10 @@ class Scenario(Settings):
 
     @property
     def effective_accumulate_sync(self) -> str:
-        """When accumulated gradients are reduced: after ``every`` micro-batch, or only after the ``last``.
+        """When gradients are reduced under gradient accumulation, taking the sharding mode into account.
 
-        A third value, ``shards``, reduce-scatters after each micro-batch, as in ZeRO-2, and averages replicas once.
+        ``every`` reduces after each micro-batch, and ``last`` only after the last. ``shards`` reduce-scatters after
+        each micro-batch, as in ZeRO-2, and all-reduces across replicas once.
         """
         if self.accumulate_sync == "every":
             return "every"
@@ -217,10 +224,9 @@ class Scenario(Settings):
     def computes_in(self) -> MatmulDtype:
         """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
-        This is ``precision.param_dtype`` if set. Otherwise it is the dtype in which parameters are sent
-        (``wire.params``) if that is narrower than ``dtype``, because FSDP mixed precision computes in the dtype in
-        which it gathers. In all other cases it is ``dtype``. That includes a ``wire.params`` that only encodes the
-        models exchanged by unsharded replicas.
+        This is ``precision.param_dtype`` if set. Otherwise it is the dtype in which FSDP all-gathers parameters
+        (``wire.params``) if that is narrower than the ``dtype`` setting, and ``dtype`` in all other cases, including
+        when ``wire.params`` only encodes the models that unsharded replicas exchange.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
@@ -313,12 +319,12 @@ def check_machine(scenario: Scenario) -> None:
 
 
 def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool = False) -> None:
-    """Check that the network and device settings suit the workers and model, and that the optimizer can update it.
+    """Check that the scenario's network, device and optimizer settings are compatible with its workers and its model.
 
     Args:
         scenario: the scenario to validate.
         units: the model's FSDP units (see :class:`simdist.workloads.workload.Task`).
-        network_built: whether the caller has already built the network, which validates it.
+        network_built: skip the network check, because the caller has already built and thereby validated the network.
 
     Raises:
         InputError: if any of them are incompatible.
@@ -330,7 +336,7 @@ def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool
 
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Raise InputError if the optimizer cannot update a trainable matrix of the FSDP ``units`` on this mesh."""
+    """Raise InputError if the optimizer cannot handle a weight matrix in ``units`` as the scenario's mesh shards it."""
     mesh = scenario.mesh.shape.per_stage
     rule = scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):

@@ -29,7 +29,7 @@ FAST_CLUSTER = {"topology": "rail-optimised", "bandwidth": "400Gbit/s", "latency
 
 
 class MeshSettings(Settings):
-    """The worker mesh of R replicas, P pipeline stages and F shards. DDP has only replicas, and FSDP only shards.
+    """The device mesh of R replicas, P pipeline stages and F shards. DDP has only replicas, and FSDP only shards.
 
     Attributes:
         replicas: number of copies of the model, R.
@@ -116,7 +116,11 @@ class MeshSettings(Settings):
 
     @property
     def exchange_options(self) -> ExchangeOptions:
-        """Whether two replicas average by swapping whole tensors, and whether all-zero padding matrices are sent."""
+        """The pair of flags ``(one_hop, sends_padding)`` that controls how data-parallel replicas exchange tensors.
+
+        With ``one_hop``, two replicas swap whole tensors instead of running an all-reduce. With ``sends_padding``, they
+        also send the all-zero matrices that pad a batch of same-shaped parameters.
+        """
         sends_padding = self.matrix_batches == "owners" if self.send_padding is None else self.send_padding
         return ExchangeOptions(self.one_hop, sends_padding)
 
@@ -193,7 +197,7 @@ class Conditions(Settings):
 
 
 def check_overlap_source(overlap: Overlap, launched: bool) -> None:
-    """Raise InputError if the compute/communication overlap policy does not suit the kind of run.
+    """Raise InputError if this kind of run does not support the compute/communication ``overlap`` policy.
 
     ``launched`` is true for a user's own ``torch.distributed`` script, and false for simdist's training loop.
     """
@@ -210,11 +214,11 @@ def check_overlap_source(overlap: Overlap, launched: bool) -> None:
 
 
 def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
-    """Raise ValueError if the mesh, compute and overlap settings are inconsistent.
+    """Raise ValueError if the compute or overlap settings in ``timed`` conflict with its device mesh or each other.
 
     Args:
-        timeless: whether training results are independent of simulated time, such as the order in which messages arrive
-            (:class:`simdist.schedules.schedule.Schedule`).
+        timeless: False if the training results depend on simulated time, such as the order in which messages arrive.
+            Some overlap policies do not support that.
     """
     mesh = timed.mesh.describe_size()
     for worker in timed.compute.speeds:
