@@ -1,4 +1,4 @@
-"""Concurrent execution of one worker's coroutines."""
+"""Equivalents of ``asyncio.gather``, with which one simulated worker runs several collectives concurrently."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
 
 
 async def together_in_exchanges(*programs: Coroutine[Any, Any, Any]) -> list[Any]:
-    """Run coroutines like ``asyncio.gather``, holding back cross-replica collectives until all reach one or finish.
+    """Run coroutines like ``asyncio.gather``, but align their collectives across data-parallel replicas in time.
 
-    Independent messages between replicas are then sent at the same time, however much local work precedes each of them.
+    Each such collective waits until every other coroutine has reached one or finished, so that all are sent at once.
     """
     return await _interleave(programs, None, _select_local_first)
 
@@ -36,14 +36,17 @@ async def _interleave(
     at_once: int | None,
     select: Callable[[Mapping[int, Wave]], dict[int, Wave]],
 ) -> list[Any]:
-    """Run coroutines to their results, in each turn issuing the awaited operations of those that ``select`` picks."""
+    """Run the coroutines ``programs`` concurrently, at most ``at_once`` at a time, and return their results in order.
+
+    ``select`` takes the operations that each coroutine awaits, by coroutine index, and returns the entries to run next.
+    """
     results: list[Any] = [None] * len(programs)
     waiting: dict[int, Wave] = {}
 
     def advance(i: int, answer: tuple[Any, ...] | None) -> None:
         try:
             waiting[i] = programs[i].send(answer)
-            while isinstance(waiting[i], Offer):  # Accepting it would change which requests are issued together.
+            while isinstance(waiting[i], Offer):  # Decline it: shared work would change which operations overlap.
                 waiting[i] = programs[i].send(None)
         except StopIteration as stop:
             waiting.pop(i, None)
@@ -72,7 +75,10 @@ async def _interleave(
 
 
 def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Pick the coroutines to resume: those awaiting a collective within the replica, else those computing, else all."""
+    """Choose which ``waiting`` coroutines (index -> awaited operations) run next, delaying cross-replica collectives.
+
+    Those that await other collectives go first, and then those that await no collective.
+    """
 
     def rank(wave: Wave) -> int:
         axes = {request.axis.name for request in wave if isinstance(request, Collective)}
@@ -83,7 +89,7 @@ def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
 
 
 def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Select waiting coroutines, first come first served, so that no two have collectives on the same mesh axis."""
+    """Filter ``waiting`` (coroutine index -> awaited operations) to the first coroutine to use each process group."""
     busy: set[str] = set()
     chosen = {}
     for i, wave in waiting.items():

@@ -1,10 +1,10 @@
-"""The collectives along the axes of the worker mesh (see :mod:`simdist.program.mesh_shape`).
+"""Collectives for simulated workers, on the process groups of a device mesh (see :mod:`simdist.program.mesh_shape`).
 
-A collective on an axis of size one returns its input: nothing is encoded, sent or recorded.
+A collective on a group of one rank returns its input: nothing is encoded, sent or recorded.
 
-Shape convention: a tensor's own dimensions come last and are always addressed by negative indices. The inline and Ray
-engines add no other dimensions. A cohort (many workers vectorized into one coroutine by the stacked engine) adds two
-leading dimensions, (replicas, shards). Each has the size of its axis, or size one if all ranks hold the same value.
+Always address tensor dimensions by negative indices, because the ``stacked`` engine batches many workers into one
+tensor by adding two leading dimensions, (replicas, shards). Each has the size of its mesh axis, or size one if all
+ranks hold the same value.
 """
 
 from __future__ import annotations
@@ -31,16 +31,15 @@ NO_LABEL = Label()
 
 @dataclass(frozen=True, eq=False)
 class Axis:
-    """One worker's view of a mesh axis, with the collectives of its process group.
+    """One worker's process group along one axis of the device mesh, such as ``worker.mesh.replicas``.
 
-    ``worker.mesh.replicas``, ``worker.mesh.shards`` and a compressor's ``link.axis`` are axes. In each collective,
-    ``wire`` is the kind of tensor, such as ``grads``, which selects its configured encoding, and ``part`` is a suffix
-    for the tensor's name in the log of transfers.
+    The methods are the group's collectives. In each, ``wire`` is the kind of tensor, such as ``grads``, which selects
+    its configured encoding, and ``part`` is a suffix for the tensor's name in the communication log.
 
     Attributes:
-        name: The name of the axis, such as ``replicas``, or of a subgroup.
+        name: The name of the axis, such as ``replicas``, or of a subgroup, such as ``replicas[0,2]``.
         size: Size of the process group.
-        index: This worker's group rank. None if the handle represents all ranks at once, with stacked tensors.
+        index: This worker's group rank, or None if all ranks run as one batch on stacked tensors.
     """
 
     name: str
@@ -52,7 +51,7 @@ class Axis:
 
     @classmethod
     def from_rank(cls, name: str, size: int, index: int, label: Label = NO_LABEL) -> Axis:
-        """Return the axis of a single worker with group rank ``index``."""
+        """Create the process group ``name`` of ``size`` ranks as seen by rank ``index``, logging under ``label``."""
         return cls(name, size, index, partial(_take_chunk, index, size), label)
 
     @property
@@ -78,7 +77,10 @@ class Axis:
         )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:
-        """All-reduce ``x`` with a deterministic pairwise-tree sum. The result has the shape of ``x``."""
+        """All-reduce ``x`` with a deterministic sum. The result has the shape of ``x``.
+
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        """
         if self.size == 1:
             return x
         return await issue_request(Reduce(self, x, mean=False, label=self._label(part, wire)))
@@ -88,9 +90,8 @@ class Axis:
     ) -> Any:
         """All-reduce ``x`` and divide by the group size. The result has the shape of ``x``.
 
-        Args:
-            gradients: Size and ready time of each gradient packed in ``x``, if they may be sent as soon as they are
-                ready.
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``gradients`` lists the size and ready time of each gradient in ``x``, to time DDP-style overlap with backward.
         """
         if self.size == 1:
             return x
@@ -99,23 +100,29 @@ class Axis:
     def mean_request(
         self, x: Any, *, part: str = "", wire: Wire | None = None, gradients: tuple[GradientReadiness, ...] = ()
     ) -> Reduce:
-        """Return a description of an averaging all-reduce of ``x``, without running it."""
+        """Return an object that describes the all-reduce that :meth:`mean` runs for these arguments; send nothing."""
         return Reduce(self, x, mean=True, label=self._label(part, wire), gradients=gradients)
 
     async def all_gather(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> Any:
-        """Concatenate every rank's ``x`` along ``dim`` (negative), in rank order."""
+        """All-gather: concatenate every rank's ``x`` along ``dim`` (negative), in rank order.
+
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        """
         if self.size == 1:
             return x
         return await issue_request(self.all_gather_request(x, dim, part=part, wire=wire))
 
     def all_gather_request(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> AllGather:
-        """Return a description of an all-gather of ``x`` along ``dim`` (negative), without running it."""
+        """Return an object that describes the collective that :meth:`all_gather` runs for these arguments."""
         return AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire))
 
     async def reduce_scatter(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
     ) -> Any:
-        """Sum or average ``x`` over the group, split the result evenly along ``dim`` and return this rank's chunk."""
+        """Sum or average ``x`` over the group, split the result evenly along ``dim`` and return this rank's chunk.
+
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        """
         if self.size == 1:
             return x
         return await issue_request(self.reduce_scatter_request(x, dim, mean=mean, part=part, wire=wire))
@@ -123,20 +130,26 @@ class Axis:
     def reduce_scatter_request(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
     ) -> ReduceScatter:
-        """Return a description of a reduce-scatter of ``x`` along ``dim`` (negative), without running it."""
+        """Return an object that describes the collective that :meth:`reduce_scatter` runs for these arguments."""
         return ReduceScatter(self, x, dim=_from_end(dim), mean=mean, label=self._label(part, wire))
 
     async def all_to_all(
         self, x: Any, *, split_dim: int, concat_dim: int, part: str = "", wire: Wire | None = None
     ) -> Any:
-        """Split ``x`` evenly along ``split_dim``, send chunk j to rank j and concatenate the received chunks."""
+        """Split ``x`` evenly along ``split_dim``, send chunk j to rank j and concatenate the received chunks.
+
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        """
         if self.size == 1:
             return x
         label = self._label(part, wire)
         return await issue_request(AllToAll(self, x, _from_end(split_dim), _from_end(concat_dim), label))
 
     async def broadcast(self, x: Any, root: int = 0, *, part: str = "", wire: Wire | None = None) -> Any:
-        """Return rank ``root``'s ``x`` on every rank. All ranks must pass tensors of the same shape."""
+        """Return rank ``root``'s ``x`` on every rank. All ranks must pass tensors of the same shape.
+
+        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        """
         if not 0 <= root < self.size:
             raise ProgramError(
                 f"got root {root} on axis {self.name!r}; expected a group rank from 0 to {self.size - 1}"
@@ -146,10 +159,7 @@ class Axis:
         return await issue_request(Broadcast(self, x, root, self._label(part, wire)))
 
     def share(self, x: Any, dim: int) -> Any:
-        """Return this rank's chunk of a full tensor, without communication.
-
-        ``x`` is split into ``size`` equal chunks along ``dim`` (negative). This is the inverse of :meth:`all_gather`.
-        """
+        """Split ``x`` evenly along ``dim`` (negative) and return this rank's chunk, without communication."""
         if self.size == 1:
             return x
         return self.take(x, _from_end(dim))
@@ -172,7 +182,7 @@ class Mesh:
     stages: Axis = _ONE_STAGE
 
     def labelled(self, label: Label) -> Mesh:
-        """Return a copy of the mesh whose transfers are logged under ``label``."""
+        """Return a copy of the mesh whose collectives are logged with the purpose and tensor name in ``label``."""
         stages = self.stages if self.stages.size == 1 else self.stages.labelled(label)
         return Mesh(self.replicas.labelled(label), self.shards.labelled(label), self.workers.labelled(label), stages)
 

@@ -1,4 +1,4 @@
-"""The layout of workers on a mesh with named axes.
+"""The assignment of global worker indices to the process groups of a device mesh with named axes.
 
 The mesh is ``replicas`` x ``stages`` x ``shards`` x ``tensor``, with the last axis varying fastest: DDP has only
 replicas, FSDP only shards, and a pipeline only stages. ``workers`` is the flattened mesh, and ``stage_workers`` the
@@ -46,10 +46,10 @@ def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
 
 @dataclass(frozen=True)
 class MeshShape:
-    """The shape of a mesh of ``replicas`` x ``stages`` x ``shards`` x ``tensor`` workers.
+    """The size of each axis of the device mesh: data-parallel replicas, FSDP shards, pipeline stages and TP slices.
 
-    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``. The experts
-    of a model are divided within each group of ``experts`` consecutive shards.
+    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``. ``experts``
+    is the expert-parallel degree: a model's experts are divided within each group of that many consecutive shards.
     """
 
     replicas: int
@@ -70,7 +70,7 @@ class MeshShape:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """The tuple ``(replicas, shards, stages, tensor)``, followed by ``experts`` if that is above 1."""
+        """The axis sizes ``(replicas, shards, stages, tensor)``, then the expert-parallel degree if it exceeds 1."""
         sizes = self.replicas, self.shards, self.stages, self.tensor
         return (*sizes, self.experts) if self.experts > 1 else sizes
 
@@ -87,12 +87,12 @@ class MeshShape:
 
     @property
     def owners(self) -> int:
-        """Number of ranks over which an optimizer spreads whole matrices: the shards, or the replicas under DDP."""
+        """Number of ranks that divide an optimizer's per-matrix work: the FSDP group size, or else the DDP size."""
         return self.shards if self.shards > 1 else self.replicas
 
     @cached_property
     def _dims(self) -> dict[str, tuple[int, int]]:
-        """The size of each mesh dimension, and its stride in global worker indices."""
+        """Map each mesh dimension's name to its size and its stride (the step in global rank between neighbors)."""
         return {
             "replicas": (self.replicas, self.stages * self.shards * self.tensor),
             "stages": (self.stages, self.shards * self.tensor),
@@ -118,7 +118,7 @@ class MeshShape:
         return range(first, first + size * stride, stride)
 
     def list_members(self, axis: str, worker: int) -> Sequence[int]:
-        """Return the workers in ``worker``'s process group along ``axis``, which may name only some replicas.
+        """Return the global ranks in ``worker``'s process group ``axis``, a mesh axis or a subset of its replicas.
 
         >>> MeshShape(3, 2).list_members("replicas[0,2]", 5), MeshShape(3, 2).list_members("workers[0,2]", 5)
         ([1, 5], [0, 1, 4, 5])
@@ -135,7 +135,7 @@ class MeshShape:
         return members
 
     def list_groups(self, axis: str) -> tuple[tuple[int, ...], ...]:
-        """Return all process groups along ``axis``, in the order of their first workers."""
+        """Return the global ranks of each process group along mesh axis ``axis``, ordered by the group's first rank."""
         firsts = [0]
         spanned = AXES[parse_axis(axis)[0]]
         for name, (size, stride) in self._dims.items():

@@ -1,7 +1,6 @@
-"""The training objective: the mean loss over a worker's micro-batches in one step.
+"""The training objective: a worker's loss function and micro-batches for one step, from which gradients are computed.
 
-Engines may evaluate the objective one worker at a time or for several workers in one pass. The objective declares which
-of these strategies are valid; engines never infer it.
+The objective also declares whether several simulated workers may be batched into one forward and backward pass.
 """
 
 from __future__ import annotations
@@ -124,7 +123,7 @@ class Objective:
         return self.trained is None or name in self.trained
 
     def override(self, **fields: Any) -> Objective:
-        """Return a copy with ``fields`` replaced, and without the options that batch several workers' passes."""
+        """Return a copy with the dataclass ``fields`` replaced, whose loss is always computed one worker at a time."""
         return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 
 

@@ -1,8 +1,7 @@
-"""Work that a worker offers to the engine that executes it, which may do it once, or in one batch, for many workers.
+"""Speedups of the simulation in which a worker asks its execution engine to do work once for many workers.
 
-Unlike a collective or a simulated computation, an offer takes no simulated time and is not recorded. If the engine
-declines it, the worker does the work itself. Only workers that advance independently make offers, because engines that
-advance all workers together already share such work.
+Such a request (an *offer*) takes no simulated time and is not recorded. If the engine declines, the worker does the
+work itself. Only workers that advance independently make offers; engines for synchronous runs already share such work.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ AsyncFn = TypeVar("AsyncFn", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(frozen=True, eq=False)
 class UniformCall(Offer):
-    """A call, with arguments by name, that a run on meta tensors may execute once and reuse for other workers."""
+    """A request to the engine to run ``function(**arguments)`` on meta tensors once, and reuse it for other workers."""
 
     function: Callable[..., Coroutine[Any, Any, Any]]
     arguments: dict[str, Any]
@@ -33,7 +32,7 @@ class UniformCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class GradientCall(Offer):
-    """A worker's forward and backward pass, offered to the execution engine to batch with those of other workers."""
+    """A request to the engine to compute one worker's gradients in a batch with other workers', to simulate faster."""
 
     objective: Objective
     params: Params
@@ -42,11 +41,11 @@ class GradientCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class StepCall(GradientCall):
-    """A training step ``train(worker, state, step)``, offered to the execution engine to batch with other workers'.
+    """A request to the engine to run one worker's training step in a batch with other workers', to simulate faster.
 
-    The worker must be a whole replica, and the step one pass of ``objective``. Scalar tensors in ``state`` must be
-    equal on all workers that offer the same step. A worker offers at most one step. The parameters come from ``state``;
-    only the shapes and dtypes of ``params`` matter.
+    The step is ``train(worker, state, step)``, with one forward and backward pass of the loss ``objective`` on an
+    unsharded model. The parameters come from ``state``; only the shapes and dtypes of ``params`` matter. Scalar tensors
+    in ``state`` must be equal on all workers that request the same step. A worker requests at most one step.
     """
 
     train: Callable[..., Coroutine[Any, Any, Any]]
@@ -56,7 +55,10 @@ class StepCall(GradientCall):
 
 
 class StepResult(NamedTuple):
-    """One worker's result of a batched training step: new state, metrics, and the computations still to be timed."""
+    """One worker's result of a training step that the engine ran in a batch with other workers.
+
+    It has the new training ``state``, the metrics (``report``), and the compute costs yet to be timed (``waves``).
+    """
 
     state: Any
     report: dict[str, Any]
@@ -64,7 +66,10 @@ class StepResult(NamedTuple):
 
 
 async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
-    """Ask the engine to batch a training step with other workers'; return the new state and metrics, or else None."""
+    """Ask the engine to run the training step ``call`` in a batch with other workers' steps, to simulate faster.
+
+    Returns (new training state, metrics), or None if the engine declines and the caller must run the step itself.
+    """
     if (answer := await issue_offer(call)) is None:
         return None
     state, report, waves = answer[0]
@@ -74,12 +79,11 @@ async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
 
 
 def uniform(function: AsyncFn) -> AsyncFn:
-    """Mark an async function that communicates and computes alike on all workers whose arguments have equal shapes.
+    """Decorate an async function so that a dry run (on meta tensors) executes it once instead of once per worker.
 
-    A dry run (on meta tensors) then executes the function once and reuses its operations and result for the other
-    workers. The function must have a parameter ``worker`` and no side effects. A call is not shared if it reads the
-    worker's index or ranks, sends or receives a message, or has an argument other than ``self`` that is not made of
-    tensors and plain values.
+    The function must have a parameter ``worker`` and no side effects, and must communicate and compute identically for
+    arguments of equal shapes. A call is not shared if it reads the worker's index or ranks, sends or receives a
+    message, or has an argument other than ``self`` that is not made of tensors and plain values.
     """
     names = list(inspect.signature(function).parameters)
     position = names.index("worker")

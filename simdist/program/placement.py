@@ -1,4 +1,4 @@
-"""The division of a parameter by tensor and expert parallelism in ``simdist plan``, before FSDP shards it."""
+"""How tensor and expert parallelism split a parameter before FSDP shards it, for dry runs on meta tensors."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from simdist.program.worker import Worker
 
 
 class Placement(NamedTuple):
-    """How tensor and expert parallelism divide a parameter. Unlike FSDP shards, these parts are never gathered.
-
-    All ranks of a group send the same shapes, and only runs on meta tensors use this, so rank 0 represents all of them.
+    """How tensor and expert parallelism split a parameter, in dry runs on meta tensors. The parts are never gathered.
 
     Attributes:
-        tensor: The number of slices on the axis ``tensor``.
+        tensor: The number of tensor-parallel slices.
         tensor_dim: The sliced dimension, counted from the end.
-        experts: The number of parts on the axis ``experts``, each of which has its own experts.
+        experts: The number of expert-parallel parts, each of which holds different experts.
     """
 
     tensor: int = 1
@@ -29,15 +27,15 @@ class Placement(NamedTuple):
         return tuple(n * self.tensor if dim == self.tensor_dim else n for dim, n in enumerate(shape, -len(shape)))
 
     def make_tensor_axis(self, worker: Worker) -> Axis:
-        """Return the tensor-parallel process group as seen from rank 0, logging its transfers as ``worker`` does."""
+        """Return the parameter's tensor-parallel process group as seen by rank 0, with ``worker``'s logging label."""
         return Axis.from_rank("tensor", self.tensor, 0, worker.mesh.workers.label)
 
     def restrict_mesh(self, mesh: MeshShape) -> MeshShape:
-        """Return the shape of the submesh that holds the same experts of this parameter; ``mesh`` if none are split."""
+        """Return the submesh over which FSDP shards this parameter: ``mesh`` without its expert-parallel factor."""
         return mesh if self.experts == 1 else MeshShape(mesh.replicas, mesh.shards // self.experts)
 
     def restrict_worker(self, worker: Worker) -> Worker:
-        """Return ``worker`` with its shard group narrowed to the ranks that hold the same experts of this parameter."""
+        """Return ``worker`` with its FSDP group narrowed to the ranks that hold the same MoE experts as it does."""
         if self.experts == 1:
             return worker
         shards = worker.mesh.shards

@@ -25,10 +25,11 @@ _is_concurrent = ContextVar("is_concurrent", default=False)
 
 
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
-    """Return the inputs to pass to an optimizer or compressor, and the tensors that it must leave unchanged.
+    """Protect the tensors ``inputs`` from in-place changes by ``method``, an optimizer or gradient compressor.
 
-    Unless the method's class declares ``leaves_inputs_unchanged``, the method gets copies that it may modify in place,
-    because other workers, moving averages and checkpoints still read the originals.
+    Returns (the inputs to pass to the method, the tensors to check for changes afterwards). Other workers and
+    checkpoints still read the originals, so the method gets clones, unless its class declares
+    ``leaves_inputs_unchanged`` or the inputs are meta tensors.
     """
     if declares(method, "leaves_inputs_unchanged"):
         return inputs, inputs
@@ -57,16 +58,12 @@ def skip_purity_checks() -> None:
 
 @contextmanager
 def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
-    """Check that the enclosed code neither modifies ``given`` in place nor uses torch's global RNG.
+    """Raise ProgramError if the ``with`` block modifies a tensor of ``given`` in place or uses torch's global RNG.
 
     Args:
-        who: Name of the method being run, for error messages.
+        who: Name of the optimizer or compressor that the block runs, for error messages.
         given: Tensors, possibly nested in tuples, lists and dicts.
         what: Description of ``given``, for error messages.
-
-    Raises:
-        ProgramError: If a tensor, which other code may still read, was modified, or if the global RNG was used, which
-            makes runs nondeterministic.
     """
     versions = [] if _is_concurrent.get() else [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.

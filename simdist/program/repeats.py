@@ -1,4 +1,4 @@
-"""Loops whose iterations issue the same operations, so that a dry run (on meta tensors) can skip most of them."""
+"""Helpers that speed up dry runs (on meta tensors) by skipping loop iterations that repeat the same operations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ class NotComparableError(Exception):
 
 
 def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
-    """Return ``value`` with each tensor replaced by its shape and dtype; append real tensors' data to ``values``."""
+    """Return a hashable key of the nested ``value``, in which each tensor is replaced by its shape and dtype.
+
+    The contents of non-meta tensors are appended to ``values``. Large ones and unknown types raise NotComparableError.
+    """
     if isinstance(value, Tensor):
         if not value.is_meta:
             if value.numel() > MAX_COMPARED_ELEMENTS:
@@ -48,7 +51,11 @@ def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
 
 
 def summarize_state(state: Any) -> Hashable | None:
-    """Return a cache key from a nested value's tensor shapes and non-meta values, or None if that is impossible."""
+    """Return a hashable key of ``state`` (nested tensors and plain values), to detect that a loop leaves it unchanged.
+
+    The key has all shapes and dtypes, and the values of non-meta tensors. It is None if such a tensor is large, or if
+    ``state`` contains an unknown type.
+    """
     values: list[Hashable] = []
     try:
         with torch._C.DisableTorchFunction():  # a dry run would otherwise count this as a read by the program
@@ -64,14 +71,11 @@ class _IterationStart(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class RepeatOffer(Offer):
-    """Asks the engine of a meta-tensor run to log a loop's last iteration ``count`` more times, without running it.
-
-    The engine accepts with ``(True,)``.
+    """A request in a dry run (on meta tensors) to skip ``count`` loop iterations and log copies of the previous one.
 
     Attributes:
         state: A cache key of the values that are carried into the next iteration.
-        starts: The length of the worker's operation log, and ``state``, at the start of each earlier iteration. All
-            offers of a loop share this list.
+        starts: The length of the worker's operation log, and ``state``, at the start of each earlier iteration.
     """
 
     count: int
@@ -79,9 +83,9 @@ class RepeatOffer(Offer):
     starts: list[_IterationStart] = field(default_factory=list)
 
     def find_repeated(self, issued: Sequence[Any]) -> slice | None:
-        """Return the slice of the operation log ``issued`` that the loop's last iteration added, if it will repeat.
+        """Return the slice of the worker's operation log ``issued`` to copy for each skipped loop iteration.
 
-        It will if it issued the same operations as the one before, and neither changed the loop's state; else None.
+        The slice is the latest iteration. Returns None unless the last two were identical and left the state unchanged.
         """
         self.starts.append(_IterationStart(len(issued), self.state))
         if len(self.starts) < 3:
@@ -93,10 +97,10 @@ class RepeatOffer(Offer):
 
 
 class RepeatedLoop:
-    """Lets a run on meta tensors skip a loop's identical iterations. Call :meth:`skips` at the start of each.
+    """A helper that speeds up a dry run (on meta tensors) by skipping loop iterations that repeat earlier ones.
 
-    Args:
-        is_regular: Whether an iteration's operations depend only on the state that it passes to :meth:`skips`.
+    Call :meth:`skips` at the start of each iteration. Pass ``is_regular=False``, which disables skipping, if an
+    iteration's operations depend on anything besides the state given to :meth:`skips`.
     """
 
     def __init__(self, worker: Worker, is_regular: bool = True) -> None:
@@ -105,7 +109,7 @@ class RepeatedLoop:
         self._skipped = 0
 
     async def skips(self, remaining: int, state: Any = None) -> bool:
-        """Return whether to skip this loop iteration, because an earlier one's operations were logged in its place.
+        """Return whether a dry run may skip this loop iteration, because a copy of an earlier one was logged for it.
 
         Args:
             remaining: Number of iterations, from this one on, that issue the same operations as the previous one.

@@ -36,25 +36,18 @@ class DynamicState(dict[str, Any]):
 def to_plain(state: Any) -> PlainData:
     """Convert nested training state for ``torch.load(weights_only=True)``: named tuples to dicts, tuples to lists.
 
-    Tensors are detached but not copied, so serialize them before the next step. The exceptions are views of a
-    larger storage and expanded tensors: ``torch.save`` would write the whole storage, or lose the expansion.
-
-    Raises:
-        ProgramError: If the state contains an unsupported type. The message names the field.
+    Tensors are detached but not copied, except for expanded tensors and views of a larger storage, so serialize them
+    before the next step. An unsupported type raises a ProgramError that names the field.
     """
     return _to_plain(state, "state")
 
 
 def from_plain(like: T, plain: PlainData) -> T:
-    """Rebuild nested training state from the dicts and lists of a checkpoint, with the container types of ``like``.
+    """Rebuild nested training state from a checkpoint's dicts and lists (``plain``), with the types of ``like``.
 
     ``like`` is any state for the same optimizer and parameters, such as a freshly initialized one. Each tensor is moved
-    to the device of its counterpart in ``like`` and must match its dtype and number of dimensions. Sizes may differ,
-    because low-rank factors can grow or shrink. A field that is None in ``like`` must be None.
-
-    Raises:
-        ProgramError: If a field is missing or unknown, or has a different length, type, dtype or number of dimensions.
-            The message names the field.
+    to the device of its counterpart in ``like``. Sizes may differ, because low-rank factors can grow or shrink. A field
+    that is missing or unknown, or differs in length, type, dtype or number of dimensions, raises ProgramError.
     """
     return cast("T", _from_plain(like, plain, "state"))
 

@@ -1,4 +1,4 @@
-"""The primitives by which a worker's coroutine suspends and hands operations to the engine that executes it."""
+"""The awaitables with which a simulated worker yields collectives and other operations to the loop that runs it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,19 @@ from simdist.program.requests import Offer, Request, Wave
 
 @types.coroutine
 def issue_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
-    """Suspend the worker until several concurrent operations, such as collectives, finish; return their results."""
+    """Suspend the worker until the engine has executed ``wave``, a tuple of concurrent operations such as collectives.
+
+    Returns one result per operation.
+    """
     answers = yield wave
     return answers
 
 
 async def issue_offer(offer: Offer) -> tuple[Any, ...] | None:
-    """Ask the execution engine to do work that workers can share; return ``(result,)``, or None if it declines."""
+    """Ask the engine that runs the workers to do ``offer``, such as a backward pass, jointly for many workers.
+
+    Returns ``(result,)``, or None if the engine declines and the worker must do the work itself.
+    """
     return await issue_wave(cast("Wave", offer))
 
 

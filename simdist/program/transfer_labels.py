@@ -31,7 +31,7 @@ BLOCKED_PASSES = {
 
 
 class ExchangeOptions(NamedTuple):
-    """The settings that determine which collectives carry the messages between replicas.
+    """Options for how data-parallel replicas exchange gradients or optimizer updates.
 
     Attributes:
         one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
@@ -89,5 +89,5 @@ def cached_label(
     options: ExchangeOptions = DEFAULT_OPTIONS,
     scope: Scope | None = None,
 ) -> Label:
-    """Return a cached label for logging and encoding a transfer; each worker needs about 60 of them per step."""
+    """Return a :class:`Label` (a transfer's logging and encoding metadata) with these fields, cached for speed."""
     return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope)

@@ -1,4 +1,4 @@
-"""The worker handle, through which training code communicates, computes gradients and simulates compute time."""
+"""``Worker``: the object through which a simulated rank communicates, computes gradients and spends simulated time."""
 
 from __future__ import annotations
 
@@ -27,17 +27,16 @@ if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to
 
 @dataclass(frozen=True, eq=False)
 class Worker:
-    """A handle for one emulated training process, or for many that are vectorized with stacked tensors.
+    """One simulated rank's interface for collectives, messages, gradient computation and simulated compute time.
 
     Attributes:
-        index: Global worker index, from 0 to ``count - 1``. None if the handle represents many workers.
+        index: Global rank, from 0 to ``count - 1``. None if this object runs many ranks as one batch of tensors.
         count: Total number of workers (the world size).
-        mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
+        mesh: The worker's process groups, by mesh axis (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
-        dealer: The original shard axis, after :meth:`with_whole_matrices` has set that of ``mesh`` to size one.
-        peers: Maps the peer index that :meth:`send` and :meth:`receive` take to a worker index in the whole run. None
-            if the two are equal.
-        pipeline: For each stage, the run-wide index of this worker's counterpart. Set by :meth:`within_stage`.
+        dealer: The original FSDP process group, after :meth:`with_whole_matrices` has given ``mesh.shards`` size one.
+        peers: The global rank of each peer index that :meth:`send` and :meth:`receive` take, or None if they are equal.
+        pipeline: The global rank of this worker's counterpart in each pipeline stage. Set by :meth:`within_stage`.
     """
 
     index: int | None
@@ -54,10 +53,10 @@ class Worker:
     def labelled(
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
     ) -> Worker:
-        """Return a copy whose transfers and compute are logged under the given purpose and tensor name.
+        """Return a copy of the worker whose operations are logged under ``purpose`` and the tensor name ``tensor``.
 
-        ``wire`` is the kind of tensor, which selects its encoding. ``encoding`` names that of an already encoded
-        tensor, and ``method`` the optimizer that is running.
+        ``wire`` is the kind of tensor sent, such as ``grads``, which selects its codec. ``encoding`` is the codec name
+        to log for tensors that the caller has already encoded, and ``method`` the name of the running optimizer.
         """
         old = self.mesh.workers.label
         return self._with_label(
@@ -65,16 +64,22 @@ class Worker:
         )
 
     def with_options(self, options: ExchangeOptions) -> Worker:
-        """Return a copy with new ``options`` for how replicas exchange tensors, which relabeled copies inherit."""
+        """Return a copy of the worker that uses ``options`` to exchange tensors between data-parallel replicas."""
         return self._with_label(replace(self.mesh.workers.label, options=options))
 
     @property
     def scope(self) -> Scope | None:
-        """The model parameters on which this handle's operations depend; None if they wait for all earlier work."""
+        """The parameters that this worker's operations work on, which tell the time simulation when those can start.
+
+        An operation waits only for the gradients of these parameters and earlier work on them; with None, for all work.
+        """
         return self.mesh.workers.label.scope
 
     def with_scope(self, scope: Scope | None) -> Worker:
-        """Return a copy whose operations are timed as depending only on the model parameters in ``scope``."""
+        """Return a copy of the worker whose operations are declared to work only on the parameters in ``scope``.
+
+        The time simulation can then start them once those gradients are ready. With None, they wait for all work.
+        """
         old = self.mesh.workers.label
         if scope is old.scope:
             return self
@@ -90,7 +95,7 @@ class Worker:
         return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)
 
     def measuring(self, now: bool) -> Worker:
-        """Return a copy that tells optimizers whether to log diagnostic statistics in the coming step."""
+        """Return a copy with ``measures`` set to ``now``: whether optimizers log diagnostic statistics in this step."""
         return replace(self, measures=now)
 
     def observe(self, **values: Any) -> None:
@@ -98,24 +103,23 @@ class Worker:
         self.observations.append(values)
 
     def with_whole_matrices(self) -> Worker:
-        """Return a copy whose shard axis has size one, for matrices that are not split across shards.
+        """Return a copy of the worker whose collectives across FSDP shards are no-ops, for updating unsplit matrices.
 
-        This applies to a parameter such as ``[experts, rows, columns]`` that is sharded along its first dimension, so
-        that each shard holds different, complete matrices. Use :meth:`dealt` to select per-matrix values for the local
-        matrices.
+        Use it for a parameter such as ``[experts, rows, columns]`` that is sharded along its first dimension, so that
+        each rank holds different, complete matrices. :meth:`dealt` then selects the values for this rank's matrices.
         """
         mesh = replace(self.mesh, shards=replace(self.mesh.shards, size=1))
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Return this worker's chunk of ``x`` if each shard holds different whole matrices, and otherwise all of it.
+        """Select this rank's entries of ``x``, whose dimension ``dim`` (negative) has one entry per weight matrix.
 
-        Dimension ``dim`` (negative) of ``x`` has one entry for each matrix on any shard.
+        Returns all of ``x`` unless FSDP ranks hold different whole matrices (see :meth:`with_whole_matrices`).
         """
         return x if self.dealer is None else self.dealer.share(x, dim)
 
     def within(self, axis: Literal["replicas", "shards"]) -> Worker:
-        """Return a copy that communicates only along ``axis``.
+        """Return a copy of the worker that communicates only across data-parallel replicas, or only across FSDP shards.
 
         The other axis gets size one, so its collectives are no-ops: ``within("shards")`` is a replica that trains
         independently. ``mesh.workers`` still spans all workers, for diagnostics.
@@ -132,18 +136,15 @@ class Worker:
 
     @cached_property
     def _within(self) -> dict[str, Worker]:
-        """Cached copies of this handle that communicate along only one mesh axis, by the name of that axis."""
+        """The cache of :meth:`within`: copies of this worker that communicate along one mesh axis, by axis name."""
         return {}
 
     def among(self, replicas: Sequence[int]) -> Worker:
-        """Return a copy whose ``mesh.replicas`` and ``mesh.workers`` span only a subgroup of the replicas.
+        """Return a copy of the worker whose collectives span only the data-parallel ranks ``replicas``.
 
-        Only the subgroup's members take part in collectives and in validation, ranked in ascending order. ``index``,
-        ``count`` and the peers of messages still refer to the whole run. The schedule must let workers issue different
-        operations (``uniform = False``).
-
-        Args:
-            replicas: Ranks on the current ``mesh.replicas``, including this worker's.
+        ``replicas`` are ranks on the current ``mesh.replicas`` and must include this worker's. Only they take part in
+        collectives and validation, ranked in ascending order. ``index``, ``count`` and the peers of messages still
+        refer to the whole run. The schedule must let workers issue different operations (``uniform = False``).
         """
         mesh = self.mesh.among(replicas)
         if mesh is self.mesh:
@@ -171,7 +172,7 @@ class Worker:
         return replace(self, index=index, count=count, mesh=mesh, ops=ops, peers=peers, pipeline=pipeline)
 
     def across_stages(self) -> Worker:
-        """Return a copy whose messages are addressed by pipeline stage, to this worker's counterpart in that stage."""
+        """Return a copy for which ``send(s, x)`` and ``receive(s)`` address this worker's peer in pipeline stage s."""
         rest = self.observations, self.measures, self.dealer, self.pipeline, self.pipeline
         return Worker(self.index, self.count, self.mesh, self.seed, self.ops, *rest)
 
@@ -180,9 +181,9 @@ class Worker:
         return replace(self, mesh=replace(self.mesh, stages=replace(self.mesh.stages, size=1, index=0)))
 
     def alone(self) -> Worker:
-        """Return a copy on a single-worker mesh, where all collectives are no-ops.
+        """Return a copy of the worker with world size 1, whose collectives are no-ops.
 
-        A parameter server runs its optimizer this way. Batched workers do not support it.
+        A parameter server runs its optimizer this way. Workers that run as one batch do not support it.
         """
         return replace(self, mesh=self.mesh.alone(), count=1, ops=self.ops.alone())
 
@@ -198,18 +199,15 @@ class Worker:
         numbers: int = 0,
         always: bool = False,
     ) -> None:
-        """Simulate the time of ``flops`` operations that read and write ``memory_bytes`` bytes.
-
-        The worker's label identifies the work, which lets the simulator overlap an FSDP unit's ``forward`` and
-        ``backward`` with its communication.
+        """Spend the simulated time of ``flops`` FLOPs and ``memory_bytes`` of memory traffic; compute nothing.
 
         Args:
             what: Human-readable name of the operation.
-            work: Kind of arithmetic, which selects the device throughput.
+            work: Kind of arithmetic, such as ``products`` or ``elementwise``, which selects the device throughput.
             format: The dtype of the matmul operands.
             kernels: Number of kernel launches, for kernels that may be too small to hide the launch overhead.
             numbers: Number of elements compressed, for compression work.
-            always: Record the operation even if it has no cost. Overlap scheduling needs the start of every pass.
+            always: Record the operation even if it has no cost, so that overlap scheduling sees where a pass starts.
 
         Raises:
             ProgramError: If ``work`` or ``format`` is unknown, or an amount is negative or not finite.
@@ -232,7 +230,10 @@ class Worker:
     async def compute_pass(
         self, flops: float, what: str, memory_bytes: float, format: MatmulDtype, operators: PassOperators | None
     ) -> None:
-        """Simulate the time of a forward or backward pass, which is recorded even if it has no cost."""
+        """Spend the simulated time of a forward or backward pass named ``what``, and record it even if it is free.
+
+        ``format`` is the matmul dtype, and ``operators`` optionally breaks the cost down by matmuls and attention.
+        """
         label = self.mesh.workers.label
         request = Compute(float(flops), float(memory_bytes), what, label, format=format, operators=operators)
         await issue_request(request)
@@ -244,16 +245,12 @@ class Worker:
         await issue_request(Sleep(float(seconds)))
 
     async def begin(self, transfer: Coroutine[Any, Any, Any], tag: int = 0) -> Handle:
-        """Start the collectives of ``transfer`` without blocking, as with ``async_op=True``.
+        """Start the collectives of ``transfer`` without blocking and return a handle, as with ``async_op=True``.
 
-        The result is computed immediately, and ``await handle.wait()`` blocks for the remaining simulated time, in this
-        or a later step. Non-blocking collectives run one after another, in the order of issue. The time of local work
-        in ``transfer``, such as encoding and decoding, is charged immediately. The schedule must be ``timeless``: its
-        results must not depend on simulated time.
-
-        Args:
-            transfer: A call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``.
-            tag: Distinguishes transfers that are in flight at the same time.
+        ``transfer`` is a call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``, and ``tag`` tells
+        concurrent transfers apart. ``await handle.wait()`` returns the result once it has arrived in simulated time, in
+        this or a later step. Transfers run in the order of issue; their encoding and decoding time is charged
+        immediately. The schedule must be ``timeless``: its results must not depend on simulated time.
         """
         return await begin_transfer(transfer, tag)
 
@@ -300,7 +297,7 @@ class Worker:
         return now
 
     def _resolve_peer(self, worker: Any, tag: Any) -> int:
-        """Validate a message's peer and tag, and return the peer's index in the run. NumPy integers are accepted."""
+        """Return the global rank of ``worker``, the peer of a send or receive; check its type and that of ``tag``."""
         if not (isinstance(worker, (int, SupportsIndex)) and isinstance(tag, str)):
             raise ProgramError(
                 f"got a message with worker {worker!r} and tag {tag!r}; expected an integer and a string"

@@ -1,4 +1,4 @@
-"""The interface of the local operations that each execution engine provides for its workers."""
+"""Interfaces for a simulated worker's local work, such as computing gradients, which each engine implements."""
 
 from __future__ import annotations
 
@@ -22,49 +22,53 @@ UsageHint: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
 
 
 class Gradients(Protocol):
-    """A worker's gradients. An engine that vectorizes workers computes them lazily, when they are reduced."""
+    """The gradients, loss and buffers from one worker's backward pass, which an engine may compute only on demand."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
-        """Return ``pack(gradients)``, the gradients as one tensor, or a lazy stand-in that a collective accepts.
+        """Return the gradients flattened into one tensor by ``pack``, or a lazy placeholder to pass to a collective.
 
-        Args:
-            use: The reduction that the value will enter, or ``"own"`` if per-worker values are needed. This hint lets a
-                vectorized engine save time and memory by summing gradients as it computes them, and does not affect the
-                result.
+        ``use`` is the reduction that the tensor will enter, or ``"own"`` if per-worker values are needed. It is only a
+        hint, with which an engine that batches workers saves memory by summing gradients as it computes them.
         """
 
     def loss(self) -> Any:
-        """Return this worker's training loss, as a tensor or a lazy stand-in that a collective accepts.
+        """Return this worker's training loss, in at least float32, or a lazy placeholder to pass to a collective.
 
-        The dtype is at least float32. The loss is a vector if the objective also tracks which parameters were used.
+        If unused parameters are tracked, it is a vector: the loss, then a 1 or 0 for whether each got a gradient.
         """
 
     def buffers(self) -> Params:
         """Return this worker's updated model buffers. Must be called after all calls to :meth:`packed`."""
 
     def release(self) -> None:
-        """Allow the per-parameter gradients to be freed. No more flat buffers can be packed from them afterwards."""
+        """Free the per-parameter gradients to save memory. :meth:`packed` must not be called afterwards."""
 
 
 class WorkerOps(ABC):
     """A worker's operations without communication, such as forward and backward, as each engine implements them."""
 
-    #: Which work the program offers to the engine before doing it itself (see :mod:`simdist.program.offers`).
+    #: Which work a worker first asks the engine to share among workers (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
     #: A dry run's cache of results for transformer blocks of equal shapes. If None, every block and micro-batch runs.
     block_results: dict[Hashable, Any] | None = None
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        """Return ``make(index)`` for this worker's index, or the stacked results if many workers run as one batch."""
+        """Return a tensor that differs by worker: ``make(rank)``, called with this worker's global rank.
+
+        If many workers run as one batch, their tensors are stacked as ``[replicas, shards, ...]``.
+        """
 
     @abstractmethod
     def alike(self, x: Tensor) -> Tensor:
-        """Mark ``x`` as identical on all workers; if workers are batched, prepend size-one replica and shard dims."""
+        """Convert ``x``, a tensor that is equal on all workers, to the engine's layout for per-worker tensors.
+
+        If workers run as one batch, this prepends replica and shard dimensions of size one. Otherwise it returns ``x``.
+        """
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Remove the leading size-one replica and shard dimensions that shared tensors have if workers are batched."""
+        """Return ``params`` in the model's own shapes, without the leading ``[1, 1]`` that batching workers adds."""
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:
@@ -74,89 +78,79 @@ class WorkerOps(ABC):
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> Gradients:
         """Run forward and backward on the loss that ``objective`` specifies, and return the parameters' gradients.
 
-        Args:
-            params: Full parameters, including frozen ones.
-            buffers: This worker's mutable model buffers. Empty for most models.
+        ``params`` are the unsharded parameters, including frozen ones, and ``buffers`` this worker's model buffers.
         """
 
     @abstractmethod
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
-        """Return one validation loss per batch: from ``judge`` for this worker's share of ``batches``, else zero.
+        """Evaluate this worker's share of the validation ``batches`` with ``judge(params, buffers, batch) -> loss``.
 
-        Summing the result over all workers gives every batch's loss, bitwise independent of the number of workers.
-
-        Args:
-            buffers: Model buffers, identical on all workers.
+        Returns one loss per batch, with zeros for other workers' batches, so a sum over all workers gives every loss
+        exactly. ``buffers`` must be identical on all workers.
         """
 
     def with_stacked_loss(self, loss: StackedLossFn | None) -> WorkerOps:
-        """Return a variant of this object that may validate several batches in one call of ``loss``, if given."""
+        """Return a ``WorkerOps`` that may speed up validation with ``loss``, which evaluates many batches at once."""
         return self
 
     @abstractmethod
     def alone(self) -> WorkerOps:
-        """Return a variant of this object for a worker that acts as the only one, such as a parameter server."""
+        """Return a ``WorkerOps`` for a worker that acts as if the world size were 1, such as a parameter server."""
 
     def with_batches_of(self, index: int) -> WorkerOps:
-        """Return a variant of this object that computes gradients on the training batches of worker ``index``."""
+        """Return a ``WorkerOps`` that computes gradients on the training batches of worker ``index``, not its own."""
         raise ProgramError("this engine cannot reassign batches; expected a schedule with uniform = False")
 
     def renumber(self, index: int, count: int) -> WorkerOps:
-        """Return a variant of this object that acts as worker ``index`` of the ``count`` in one pipeline stage."""
+        """Return a ``WorkerOps`` that acts as rank ``index`` with world size ``count``, within one pipeline stage."""
         raise ProgramError("this engine cannot run pipeline stages; expected workers that are not in lockstep")
 
     def split_evaluation(self, rank: int, count: int) -> WorkerOps:
-        """Return a variant of this object that validates the share of batches of ``rank`` among ``count`` ranks."""
+        """Return a ``WorkerOps`` that evaluates only the validation batches ``batches[rank::count]``."""
         return self
 
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
-        """Return ``function(*operands)``, or a lazy stand-in for it that can be passed to one collective.
+        """Return ``function(*operands)``, or a lazy placeholder for it that can be passed to one collective.
 
-        A vectorized engine evaluates it for a few workers at a time when the collective executes, because the data that
-        all workers send can be much larger than their state.
-
-        Args:
-            function: Must address dimensions by negative indices only.
-            operands: This worker's tensors. Their leading replica and shard dimensions, if any, must match or have size
-                one.
+        This saves memory: an engine that batches workers evaluates it for a few workers at a time, when the collective
+        runs. ``function`` must address dimensions by negative indices only. The operands' leading replica and shard
+        dimensions, if any, must match or have size one.
         """
         return function(*operands)
 
     def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
-        """Return ``function(x)`` for the output ``x`` of a collective; local ranks may share one read-only result.
+        """Return ``function(x)`` for a collective's output ``x``; the workers of a process may share one evaluation.
 
-        All workers must pass equivalent functions, and must not call this method on ``x`` with a second function.
+        The result is read-only. All workers must pass equivalent functions, and only one function for each ``x``.
         """
         return function(x)
 
     def start_reduction(self, x: Any, use: UsageHint, key: Hashable, owned: bool = False) -> Any:
-        """Announce that ``x`` will enter the reduction ``use``; return ``x`` or a placeholder to pass in its place.
+        """Add ``x`` early to the upcoming all-reduce or reduce-scatter ``use``, so that ``x`` can be freed sooner.
 
-        The engine may sum ``x`` immediately, so that it does not hold every worker's value until the collective runs.
-
-        Args:
-            key: Distinguishes the values that a worker starts to reduce at the same time.
-            owned: Whether the engine may overwrite ``x``.
+        Returns the value to pass to that collective: a placeholder, or ``x`` if the engine does not sum early. ``key``
+        tells a worker's concurrent reductions apart, and ``owned`` allows the engine to overwrite ``x``.
         """
         return x
 
     def find_partial_sum(self, use: UsageHint, key: Hashable) -> Tensor | None:
         """Return a running sum of other workers' inputs to the upcoming reduction ``use``, or None if unavailable.
 
-        To save a copy, the caller may add its own input to this sum and pass the sum to :meth:`start_reduction`.
+        To save a copy, the caller may add its own input in place and pass the sum to :meth:`start_reduction`, with the
+        same ``key``, which identifies the reduction.
         """
         return None
 
     def join_parts(self, parts: Sequence[Tensor], use: AllGather) -> Any:
-        """Return a placeholder for the concatenated flat ``parts``, or None if the caller must concatenate them.
+        """Return a placeholder for ``torch.cat(parts)`` to pass to the all-gather ``use``, which avoids the copy.
 
-        The placeholder is valid only as the input of the all-gather ``use``, which then returns each rank's parts.
+        The all-gather then returns each rank's list of parts. Returns None if the caller must concatenate them itself.
         """
         return None
 
     @abstractmethod
     def realize(self, x: Any) -> Tensor:
-        """Return the tensor that a lazy value, such as a loss or gradient buffer, stands for, or a tensor as is."""
+        """Compute and return the tensor behind a lazily evaluated loss or gradient ``x``; return a tensor unchanged."""
 
 
 class SingleWorkerOps(WorkerOps):
