@@ -1,12 +1,10 @@
-"""Execution of collectives for the workers of one process, which exchanges partial results with other processes.
+"""Execution of collectives when each OS process hosts a contiguous range (a *block*) of the simulated workers.
 
-A *block* is the contiguous range of workers that one process hosts. Each class handles one collective type in two
-phases. The constructor encodes the local workers' inputs and lists the tensors to exchange with every other block;
-``answers`` then computes each local worker's output.
+There is one class per type of collective. Its constructor encodes the local workers' inputs and lists the tensors to
+exchange with the other processes; ``answers`` then computes each local worker's output.
 
-Results are bitwise independent of the partition into blocks. Sums follow one pairwise tree over the whole group. Every
-output is also contiguous and aligned like a new tensor, whether or not it crossed blocks, because kernels round
-differently for different strides and alignments.
+Results are bitwise independent of the number of processes. Sums always add in the same order, and every output is
+contiguous and aligned like a new tensor, because kernels round differently for different strides and alignments.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ _LARGE_BYTES = 2**21
 
 
 class BlockCollective(ABC):
-    """Base class for one collective call, executed jointly for all workers that this process hosts."""
+    """Base class that executes one collective, such as an all-reduce, for all simulated workers of this process."""
 
     def __init__(
         self,
@@ -52,7 +50,7 @@ class BlockCollective(ABC):
         coder: RequestCodec,
     ) -> None:
         self.requests = requests
-        #: Maps (group index, group rank) to the worker's position in the block.
+        #: Maps (group index, group rank) to the worker's position among this process's workers.
         self.local_position = by
         self.first: Any = requests[0]
         self.groups = groups
@@ -72,33 +70,33 @@ class BlockCollective(ABC):
         self.prepare()
 
     def record_descriptors(self, sent: PayloadSize) -> None:
-        """Store in ``ops`` this collective's records for counting bytes and time, given each rank's input size."""
+        """Set ``self.ops``, from which the collective's bytes and time are computed, given a rank's input size."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
-        """Return the input tensor of rank ``place`` in this process's ``number``-th process group."""
+        """Return the collective's input from group rank ``place`` of process group ``self.groups[number]``."""
         x: Tensor = self.requests[self.local_position(number, place)].tensor
         return x.contiguous()
 
     def encode_input(self, number: int, place: int) -> Payload:
-        """Return the encoded input of rank ``place`` in this process's ``number``-th process group."""
+        """Encode and return the collective's input from group rank ``place`` of group ``self.groups[number]``."""
         return self.coder.encode(self.tensor(number, place), GroupRanks([place]))
 
     def decode_payload(self, payload: Payload, place: int) -> Tensor:
-        """Decode the payload sent by rank ``place``."""
+        """Decode ``payload``, the encoded input of group rank ``place``, to the input's original shape and dtype."""
         return self.coder.decode(payload, self.first.tensor.shape, self.dtype, GroupRanks([place]))
 
     @abstractmethod
     def prepare(self) -> None:
-        """Encode the local inputs, record their size, and list the tensors to exchange with other processes."""
+        """Encode the local workers' inputs, record their size, and list the tensors to exchange between processes."""
 
     @abstractmethod
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return each local worker's output, given the tensors that ``arrived`` from each other process."""
+        """Return the collective's output for each local worker, given the received tensors by sending process."""
 
 
 class BlockAllReduce(BlockCollective):
-    """An all-reduce for this process's workers: inputs are encoded and summed, and the sum is encoded again."""
+    """An all-reduce for this process's workers, which applies the codec's rounding to each input and to the sum."""
 
     def prepare(self) -> None:
         for group_index, group in enumerate(self.groups):
@@ -106,11 +104,14 @@ class BlockAllReduce(BlockCollective):
             self.sums.append(self.start_sum(group, partial))
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
-        """Start adding this process's ``partial`` sums, keyed by range of ranks, to those of the other processes."""
+        """Start summing ``group``'s inputs across processes; ``partial`` maps local rank ranges to their sums."""
         return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
-        """Encode and decode the inputs of the local ``ranks``, and sum them over each range of ranks in ``nodes``."""
+        """Return the sum of the inputs, after codec rounding, over each ``(start, stop)`` range of ranks in ``nodes``.
+
+        The ranges cover ``ranks``, the ranks that this process hosts of its ``group_index``-th process group.
+        """
         running = self.requests[self.local_position(group_index, ranks[0])].tensor
         if isinstance(running, RunningSum):
             self.record_descriptors(running.sent)
@@ -123,7 +124,7 @@ class BlockAllReduce(BlockCollective):
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Return the output of each rank of ``group`` in this process, given the ``total`` over all its ranks."""
+        """Return the reduction's output for each local rank of ``group``, given the sum of all inputs (``total``)."""
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
@@ -136,7 +137,7 @@ class BlockAllReduce(BlockCollective):
 
 
 class BlockReduceScatter(BlockAllReduce):
-    """A reduce-scatter: each rank receives only its chunk of the sum, which is not encoded again."""
+    """A reduce-scatter for this process's workers, which applies the codec's rounding to the inputs but not the sum."""
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
         def select(x: Tensor, ranks: range) -> Tensor:
@@ -248,7 +249,7 @@ class BlockAllToAll(BlockCollective):
 
 
 class BlockBroadcast(BlockCollective):
-    """A broadcast: every rank, including the root, receives the root's tensor after encoding and decoding."""
+    """A broadcast for this process's workers. Every rank, even the root, gets the tensor after the codec's rounding."""
 
     def prepare(self) -> None:
         root = self.first.root
@@ -278,7 +279,7 @@ class BlockBroadcast(BlockCollective):
 
 
 def _get_size(request: Collective) -> tuple[object, ...]:
-    """Return the shape, dtype and label (name, purpose, encoding cost) of a collective's input; ranks must agree."""
+    """Return the (shape, dtype, logging label) of a collective's input, which must be equal on all ranks of a group."""
     return request.tensor.shape, request.tensor.dtype, request.label
 
 
@@ -297,15 +298,11 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
 
 
 class UnequalCollective:
-    """One collective call whose tensor size differs between process groups, executed separately for each group.
+    """A collective whose tensor size differs between the process groups of a mesh axis, run separately for each group.
 
-    Args:
-        parts: Maps the index of each process group that has local workers to the group's collective and to the
-            positions of those workers within this process.
-        count: The number of process groups on the mesh axis.
-
-    Attributes:
-        ops: The timing records. A group without local workers is recorded with the size of the first local group.
+    ``parts`` maps the index of each group with workers in this process to (its collective, those workers' local
+    indices). ``count`` is the total number of groups. In the timing records ``ops``, a group without local workers gets
+    the size of the first local group.
     """
 
     def __init__(self, parts: dict[int, tuple[BlockCollective, Sequence[int]]], count: int) -> None:
@@ -322,7 +319,7 @@ class UnequalCollective:
         self.ops = tuple(map(join_groups, zip(*by_group, strict=True)))
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return each local worker's output, given the tensors that ``arrived`` from each other process."""
+        """Return the collective's output for each local worker, given the received tensors by sending process."""
         outputs: dict[int, Tensor] = {}
         for part, positions in self._parts:
             outputs.update(zip(positions, part.answers(arrived), strict=True))
@@ -330,7 +327,7 @@ class UnequalCollective:
 
 
 class LocalGroups:
-    """The process groups, on every mesh axis, that include any of this process's workers (``local``)."""
+    """The process groups that include this process's workers (the global ranks ``local``); starts their collectives."""
 
     def __init__(
         self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int, machines: Sequence[str] = ()
@@ -350,7 +347,10 @@ class LocalGroups:
             ]
 
     def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
-        """Start a collective of the same size in all process groups, given each local worker's call in order."""
+        """Start a collective that has the same tensor size in all process groups, and return it for completion.
+
+        ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
+        """
         axis = requests[0].axis.name
         if axis not in self._by:
             raise ProgramError(f"got a collective on the subgroup {axis}; expected a schedule with uniform = False")
@@ -361,7 +361,10 @@ class LocalGroups:
     def start_by_group(
         self, requests: Sequence[Collective], coder: RequestCodec
     ) -> BlockCollective | UnequalCollective:
-        """Start a collective whose size may differ between process groups, given each local worker's call in order."""
+        """Start a collective whose tensor size may differ between process groups, and return it for completion.
+
+        ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
+        """
         axis = requests[0].axis.name
         sizes = list(map(_get_size, requests))
         if sizes.count(sizes[0]) == len(sizes) or axis not in self._by:

@@ -30,7 +30,7 @@ _RELEASE_AFTER_BYTES = 2**32
 
 
 class FlatParts:
-    """A list of vectors that is all-gathered as if concatenated. The result is the list of vectors of every rank."""
+    """An all-gather input of several 1-D tensors, which stands for their concatenation without copying them."""
 
     def __init__(self, parts: Sequence[Tensor]) -> None:
         self.parts = parts
@@ -40,7 +40,7 @@ class FlatParts:
 
 @dataclass(eq=False)
 class RunningSum:
-    """The running sum of this process's inputs to one reduction, which its ranks pass instead of their own tensors.
+    """The sum so far of the local workers' inputs to one reduction, which replaces those inputs to save memory.
 
     Attributes:
         shape: Shape of one rank's input.
@@ -55,7 +55,7 @@ class RunningSum:
     subtrees: dict[Subtree, Tensor]
 
     def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
-        """Add the next ``rank``'s input to the sum, in ascending rank order. ``owned`` allows overwriting inputs."""
+        """Add ``value``, the input of group rank ``rank``; ranks must come in order. ``owned`` allows in-place adds."""
         *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
@@ -81,10 +81,9 @@ def _only_casts(codec: Codec | None) -> TypeGuard[Cast]:
 
 
 class BlockMemory:
-    """Gathered parameters and gradient sums that one process's workers share until their next collective.
+    """One copy of the gathered parameters and gradient sums, which a process's simulated workers share to save memory.
 
-    Args:
-        coder_for: Returns the encoder for a collective call in the current step.
+    ``coder_for`` takes a collective's arguments and returns the object that encodes its tensors.
     """
 
     def __init__(self, mesh: MeshShape, coder_for: Callable[[Any], RequestCodec]) -> None:
@@ -110,15 +109,18 @@ class BlockMemory:
         return result
 
     def join_parts(self, parts: Sequence[Tensor], request: AllGather) -> FlatParts | None:
-        """Wrap the vectors ``parts`` as one all-gather input without copying; None if encoding needs a flat buffer."""
+        """Wrap the 1-D tensors ``parts`` as one input to the all-gather ``request``, to avoid concatenating them.
+
+        Returns None if their dtypes differ, or if the codec is more than a cast and so needs one flat buffer.
+        """
         codec = self._coder_for(request).codec
         separable = codec is None or _only_casts(codec)
         return FlatParts(parts) if separable and len({x.dtype for x in parts}) == 1 else None
 
     def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
-        """Return a partial sum of earlier ranks' inputs to a reduction, to which ``worker`` can add its own in place.
+        """Return a sum of lower ranks' inputs to the reduction ``request``, to which ``worker`` can add in place.
 
-        Returns None if there is no such sum yet, or if the codec could change the input.
+        ``key`` identifies the reduction. Returns None if there is no such sum yet, or if encoding could be lossy.
         """
         group = self._mesh.group(request.axis.name, worker)
         codec = self._coder_for(request).codec
@@ -131,9 +133,10 @@ class BlockMemory:
     def add_summand(
         self, x: Tensor, request: Reduce | ReduceScatter, key: Hashable, worker: int, owned: bool = False
     ) -> RunningSum | Tensor:
-        """Encode a worker's input to the reduction ``request`` and add it to its group's running sum for ``key``.
+        """Add ``worker``'s input ``x`` to the running sum of the upcoming reduction ``request``, and return that sum.
 
-        Returns ``x`` itself for a variable-length codec, whose payloads the workers exchange themselves.
+        ``key`` identifies the reduction, and ``owned`` allows overwriting ``x``. If the encoded size depends on the
+        values, nothing is summed and ``x`` is returned.
         """
         coder = self._coder_for(request)
         if isinstance(coder.codec, VariableLengthCodec):

@@ -1,9 +1,8 @@
-"""A sum over a process group whose ranks are spread over several processes (*blocks*).
+"""Summation of one tensor per simulated rank, when the ranks are hosted by several OS processes (*blocks*).
 
-A large sum that every process needs is computed like a ring all-reduce: each process sums one slice of the elements,
-and then sends that slice to the others. Processes on the same machine first reduce among themselves, so that the
-traffic between machines is that of one process per machine. Every element is still summed by the pairwise tree over the
-whole group (:mod:`simdist.engines.collective_ops`), so the result does not depend on the slicing.
+A large sum is computed like a ring all-reduce: each process sums one slice of the elements and sends it to the others.
+Processes on the same machine first reduce among themselves, to save traffic between machines. Every element is added in
+the same order (:mod:`simdist.engines.collective_ops`), so the result does not depend on the slicing.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ MIN_SAVED_BYTES = 2**15
 
 
 class BlockGroup:
-    """A process group, split into the ranks that this process hosts and those that each other process hosts.
+    """A group of simulated ranks that run collectives together, split by the OS process that hosts each rank.
 
     Args:
         members: The worker index of each rank in the group.
@@ -41,13 +40,13 @@ class BlockGroup:
         self.size = len(members)
         self.me = me
         self.local = ranks_in_block(members, local)
-        #: Group ranks hosted by each other block that has any, in block order.
+        #: The group ranks that each other process hosts, by ascending process index, if it hosts any.
         self.others = {
             b: ranks for b, block in enumerate(blocks) if b != me and len(ranks := ranks_in_block(members, block))
         }
 
     def list_subtrees(self, ranks: range) -> list[Subtree]:
-        """Split ``ranks`` into the fewest ranges that are whole subtrees of the group's pairwise summation tree."""
+        """Split ``ranks`` into the fewest ``(start, stop)`` ranges that are nodes of the group's binary sum tree."""
         return covering_subtrees(0, self.size, ranks.start, ranks.stop)
 
 
@@ -62,40 +61,38 @@ def ranks_in_block(members: Sequence[int], block: range) -> range:
 
 
 class _Share(NamedTuple):
-    """One process's part of a sum that is spread over processes: the slice ``elements``, summed over ``ranks``."""
+    """The work of one process in a multi-process all-reduce: it sums the flat indices ``elements`` over ``ranks``."""
 
     ranks: range
     elements: range
 
     def intersect(self, upper: _Share) -> range:
-        """Return the element indices that this partial sum contributes to ``upper``, a sum over more ranks."""
+        """Return the flat indices at which this partial sum is a term of ``upper``, a partial sum over more ranks."""
         if self.ranks.start not in upper.ranks:
             return range(0)
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
 
     def cut(self, x: Tensor, elements: range) -> Tensor:
-        """Return a view of the global indices ``elements`` in ``x``, which holds only this process's slice of a sum."""
+        """Return a view of the flat indices ``elements`` of a tensor, of which ``x`` is the slice ``self.elements``."""
         return x.narrow(0, elements.start - self.elements.start, len(elements))
 
 
-#: Maps each process index, in ascending order, to that process's share.
+#: Maps each process index, in ascending order, to the ranks and elements that the process sums.
 _Level = dict[int, _Share]
 _Partial = Mapping[Subtree, Tensor]
 _Arrived = Mapping[int, Iterator[Tensor]]
 
 
 class BlockSum:
-    """One sum over a process group, completed in rounds of messages from each process's sum over its own ranks.
+    """A sum of one tensor per rank of ``group``, which the OS processes that host the ranks compute together.
+
+    Until ``is_complete``, send ``outgoing`` and pass the tensors described by ``incoming`` to :meth:`receive`; both are
+    keyed by process, and may be empty in a round. Then call :meth:`total`.
 
     Args:
-        partial: The sums over the ranges of local ranks that are subtrees of the pairwise summation tree, in order.
+        partial: Maps ``(start, stop)`` ranges of this process's ranks, in order, to the sum of their tensors.
         dtype: The dtype of the result, which may differ from that of the partial sums.
         select: Returns the part of a partial sum that the given ranks need. By default, they need all of it.
-
-    Attributes:
-        outgoing: The tensors to send to each other process in the next round.
-        incoming: The tensors to expect from each other process in the next round.
-        is_complete: Whether no round remains. A process may have nothing to do in a round that others need.
     """
 
     def __init__(
@@ -117,7 +114,7 @@ class BlockSum:
             next(self._rounds)
 
     def receive(self, arrived: _Arrived) -> None:
-        """Consume the partial sums that ``arrived`` from other processes, and prepare the next messages to them."""
+        """Advance the sum by one round, given the tensors that ``arrived`` from each process; refill ``outgoing``."""
         self.outgoing = {}
         self.incoming = {}
         try:
@@ -133,7 +130,7 @@ class BlockSum:
         return total
 
     def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived, None]:
-        """Complete the sum in one round, in which each process sends its partial sums to every other process."""
+        """Sum in one round, sending each process the part ``select(x, its_ranks)`` of every local partial sum x."""
         group = self._group
         own = {node: select(x, group.local) for node, x in self._partial.items()}
         spec = TensorSpec.of(next(iter(own.values())))
@@ -145,7 +142,10 @@ class BlockSum:
         self._partial = own | remote
 
     def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
-        """Sum across processes by reduce-scatters within ever larger groups (``levels``), then all-gathers back."""
+        """Run a hierarchical all-reduce among processes: reduce-scatters, then all-gathers. Yields once per round.
+
+        ``levels`` lists, for each level of the hierarchy, the ranks and the slice of elements that each process sums.
+        """
         shape = next(iter(self._partial.values())).shape
         # Slices of a contiguous tensor are views, so the messages take no memory of their own.
         self._partial = {node: x.contiguous().view(-1) for node, x in self._partial.items()}
@@ -197,7 +197,7 @@ class BlockSum:
 
 
 def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
-    """Plan a hierarchical all-reduce of tensors like ``sample``, or return [] if it would save too few bytes.
+    """Plan a hierarchical all-reduce of tensors like ``sample`` among processes; return [] if it saves too few bytes.
 
     Each level (process, machine, whole group) maps every process to the ranks and the slice of elements that it sums.
     """

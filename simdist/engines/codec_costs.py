@@ -33,21 +33,21 @@ class PayloadSize:
 
     @classmethod
     def of(cls, x: Tensor, lead: int, payload: int) -> PayloadSize:
-        """Return the per-worker size of a tensor whose first ``lead`` dimensions index workers."""
+        """Return the size of one worker's part of ``x``, which takes ``payload`` bytes once encoded.
+
+        The first ``lead`` dimensions of ``x`` index workers; ``lead`` is 0 for a single worker's tensor.
+        """
         return cls(payload, x.shape[lead:].numel(), x.dtype)
 
 
 def phase_costs(
     codec: Codec, request: Collective, sent: PayloadSize, passes: torch.dtype | None = None
 ) -> Sequence[tuple[CodingCost | None, CodingCost | None]]:
-    """Return a rank's (encode, decode) compute cost for each of the one or two collectives that carry out a call.
+    """Return one rank's (encode, decode) compute costs for the collective ``request`` with input size ``sent``.
 
-    In a broadcast all ranks are charged for encoding, although only the root sends. Sums that the collective performs
-    natively in the wire dtype are not charged here.
-
-    Args:
-        passes: The dtype in which forward and backward consume gathered parameters and produce gradients, or None for
-            the input's dtype.
+    An all-reduce that runs as an all-to-all and an all-gather has two pairs, and other collectives one. None means no
+    cost. ``passes`` is the compute dtype of forward and backward, if they consume or produce the tensor. In a
+    broadcast, all ranks are charged for encoding. Sums that the collective performs natively are not charged.
     """
     count = request.axis.size
     if request.label.wire == "packed":
@@ -72,7 +72,10 @@ def phase_costs(
 
 
 def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) -> ComputeOp | None:
-    """Convert an encoding or decoding cost to an operation that the simulator can time; None if there is no cost."""
+    """Convert the compute ``cost`` of encoding or decoding a tensor to a record for the time simulation.
+
+    ``purpose`` is ``encode`` or ``decode``; ``tensor`` and ``codec`` are names to log. A cost of None returns None.
+    """
     if cost is None:
         return None
     return ComputeOp(

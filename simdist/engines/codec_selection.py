@@ -1,4 +1,4 @@
-"""Selection of the codec for each kind of tensor sent, and timing records for operations that need no codec."""
+"""Choice of the codec for each tensor sent, and conversion of workers' other operations to timing records."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ class WireCodecs:
 
     @classmethod
     def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> WireCodecs:
-        """Build from ``names``, which maps each kind of tensor sent, such as ``grads``, to a codec's name or path."""
+        """Build from a mapping such as ``{"grads": "int8"}``, a rounding seed and the model's compute dtype."""
         return cls(dict(names), seed, computes)
 
     @cached_property
     def codecs(self) -> Mapping[str, Codec]:
-        """The codec instances. Only their names are pickled, since a user's class may be unknown to other processes."""
+        """The codec for each kind of tensor, such as ``grads``. Each process builds its own; only names are pickled."""
         return {kind: codec_named(name) for kind, name in self.names.items()}
 
     @cached_property
@@ -97,7 +97,7 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Convert a worker's computation, sleep or async-handle event to a tensor-free record for the time simulation."""
+    """Convert a worker's computation, sleep, or start of or wait for an async collective to a record for timing."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(

@@ -1,9 +1,8 @@
-"""The numerical semantics of collectives as pure tensor functions, without byte or time accounting.
+"""Collectives as pure tensor functions, which compute the results but count neither bytes nor time.
 
-Sums use a pairwise tree over group ranks: adjacent pairs are added first, and an unpaired last value moves up a level.
-The tree depends only on the group size. Any partition of the ranks into contiguous blocks can therefore sum whole
-subtrees locally and still reproduce the full sum bitwise (see :func:`covering_subtrees` and
-:func:`combine_subtree_sums`).
+Sums follow a fixed binary tree over group ranks: adjacent pairs are added first, and an unpaired last value moves up a
+level. Processes that each host consecutive ranks can therefore sum whole subtrees locally and still reproduce the full
+sum bitwise (see :func:`covering_subtrees` and :func:`combine_subtree_sums`).
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ def stacked_sum(x: Tensor, axis: int) -> Tensor:
 
 
 def covering_subtrees(low: int, high: int, first: int, last: int) -> list[Subtree]:
-    """Return the largest subtrees of the pairwise sum over ranks ``[low, high)`` that lie within ``[first, last)``.
+    """Split ranks ``[first, last)`` into the fewest nodes of the binary summation tree over ranks ``[low, high)``.
 
     >>> covering_subtrees(0, 8, 2, 5)
     [(2, 4), (4, 5)]
@@ -102,21 +101,13 @@ class TreeSum:
 
 
 def select_chunk(x: Tensor, dim: int, index: int, size: int) -> Tensor:
-    """Return a view of chunk ``index`` of ``size`` equal chunks along ``dim``.
-
-    Raises:
-        ProgramError: If the length of ``dim`` is not divisible by ``size``.
-    """
+    """Return ``x.chunk(size, dim)[index]``, a view. Raise ProgramError if the chunks would be unequal."""
     length = chunk_length(x, dim, size)
     return x.narrow(dim, index * length, length)
 
 
 def chunk_length(x: Tensor, dim: int, size: int) -> int:
-    """Return the length of each of ``size`` equal chunks along ``dim``.
-
-    Raises:
-        ProgramError: If the length of ``dim`` is not divisible by ``size``.
-    """
+    """Return ``x.shape[dim] // size``, the length of equal chunks. Raise ProgramError if there is a remainder."""
     length, rest = divmod(x.shape[dim], size)
     if rest:
         raise ProgramError(
@@ -127,9 +118,9 @@ def chunk_length(x: Tensor, dim: int, size: int) -> int:
 
 
 def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Split ``dim`` into ``size`` equal chunks and give chunk i to rank i, where dimension ``axis`` indexes ranks.
+    """Give each of ``size`` ranks its own chunk of ``dim``, in a tensor whose dimension ``axis`` indexes the ranks.
 
-    ``x`` has either one value for all ranks (size one on ``axis``) or one value per rank.
+    For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` or ``[1, n]`` becomes ``[size, n / size]``.
     """
     parts = x.unflatten(dim, (size, chunk_length(x, dim, size)))
     chunk_dim = dim - 1 if dim < 0 else dim
@@ -141,7 +132,10 @@ def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
 
 
 def stacked_gather(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """All-gather along ``dim``, where dimension ``axis`` of ``x`` indexes the ranks and is kept with size one."""
+    """Perform an all-gather along ``dim`` within one tensor ``x``, whose dimension ``axis`` indexes ``size`` ranks.
+
+    For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` becomes ``[1, size * n]``, shared by all ranks.
+    """
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))
     return x.movedim(axis, dim - 1).flatten(dim - 1, dim).unsqueeze(axis)

@@ -1,4 +1,4 @@
-"""Engines that run the simulated workers when all of them issue the same collectives and compute in the same order."""
+"""Engines that execute synchronous training, in which all simulated workers issue the same operations in order."""
 
 from __future__ import annotations
 
@@ -47,16 +47,15 @@ class BaseEngine(ABC):
     def start(self) -> None:
         """Create the simulated workers and their initial training states, such as parameters and optimizer state.
 
-        Raises:
-            InputError: If the worker processes cannot be started, for example without a reachable Ray cluster or a GPU.
+        Raises InputError if worker processes cannot be started, for example without a reachable Ray cluster or a GPU.
         """
 
     def nodes(self) -> list[NodeInfo]:
-        """Return machine information for each compute process. The default describes only the current process."""
+        """Return the host name, library versions and numerics fingerprint of each process that runs workers."""
         return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
 
     def describe_resources(self) -> str | None:
-        """Return one line on the processes and machines that run the workers, or None for this process alone."""
+        """Return a one-line description of the processes and machines in use, or None if only this process is."""
         return None
 
     @abstractmethod
@@ -82,39 +81,33 @@ class BaseEngine(ABC):
 
 
 class Engine(BaseEngine):
-    """An engine that runs, step by step, workers that all issue the same operations in the same order."""
+    """Base class for executors of synchronous training, in which all simulated workers issue the same operations."""
 
     @abstractmethod
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         """Run training steps ``first`` to ``last`` inclusive, and yield each one's metrics and record of operations.
 
-        Args:
-            may_begin: Called before each step. Once it returns False, steps in progress finish and no new ones start.
-
-        Raises:
-            WorkersLost: If a worker process has died.
+        ``may_begin(step)`` is called before each step; once it returns False, steps in progress finish and no new ones
+        start. Raises WorkersLost if a worker process has died.
         """
 
     @abstractmethod
     def save(self) -> Iterator[SerializedBlock]:
-        """Yield the workers' serialized training states after the last completed step, one process at a time.
+        """Yield, for each process, its range of workers and their serialized training states after the last step.
 
-        Raises:
-            ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
+        Raises ProgramError if a state has a type that a checkpoint cannot hold.
         """
 
     def write(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Checkpoint the workers' training states to ``folder``, and return where each range of workers is stored."""
+        """Checkpoint the workers' training states to ``folder``; return (worker range, stored file) per process."""
         return write_blocks(folder, self.save())
 
     @abstractmethod
     def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         """Load the workers' training states from ``parts``, a checkpoint that was taken after step ``step``.
 
-        Call this after :meth:`start` and before the first step.
-
-        Raises:
-            InputError: If the states were saved by different training code or kind of engine.
+        Call this after :meth:`start` and before the first step. Raises InputError if the states were saved by different
+        training code or another kind of engine.
         """
 
     @property
@@ -140,7 +133,10 @@ class LocalEngine(Engine):
     def inline(
         cls, program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int, hold: PacingCallback | None = None
     ) -> LocalEngine:
-        """Create the reference engine, which runs one coroutine per worker."""
+        """Create the reference engine, which runs the training code ``program`` as one coroutine per worker.
+
+        ``wiring`` has the codecs for sent tensors. ``hold`` may sleep after each collective, to pace it in real time.
+        """
         resolver = BlockResolver(mesh, wiring, SingleBlockExchange(mesh.workers))
         workers = [inline_worker(mesh, index, seed, resolver.memory) for index in range(mesh.workers)]
         return cls(program, workers, resolver, hold)
@@ -155,7 +151,10 @@ class LocalEngine(Engine):
         hold: PacingCallback | None = None,
         chunk: int | None = None,
     ) -> LocalEngine:
-        """Create an engine that runs all workers as one coroutine, computing ``chunk`` workers' gradients at a time."""
+        """Create an engine that runs the training code ``program`` once for all workers, on stacked tensors.
+
+        It computes the gradients of ``chunk`` workers at a time. The other arguments are as in :meth:`inline`.
+        """
         return cls(program, [make_cohort_worker(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
 
     def start(self) -> None:
@@ -181,7 +180,7 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return each worker's full model parameters, if it has any; only the first's if workers run as one batch."""
+        """Return the unsharded parameters of each worker that holds a model, or one entry if workers are batched."""
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
 

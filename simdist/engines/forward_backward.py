@@ -29,11 +29,9 @@ class BackwardResult(NamedTuple):
 
 
 def compute_gradients(objective: Objective, params: Params, buffers: Params, worker: int) -> BackwardResult:
-    """Run forward and backward on all micro-batches of a worker and accumulate the gradients.
+    """Run forward and backward on all micro-batches of rank ``worker``; return gradients, loss and new buffers.
 
-    Args:
-        params: Full parameters, without leading worker axes.
-        worker: The worker index to pass to :attr:`Objective.batches`.
+    ``objective`` provides the loss function and the batches. ``params`` are the model's unsharded parameters.
     """
     total: Params = {}
     losses = []
@@ -52,14 +50,10 @@ def compute_gradients(objective: Objective, params: Params, buffers: Params, wor
 def run_micro_batch(
     objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1
 ) -> MicroBatchResult:
-    """Run forward and backward on one micro-batch.
+    """Run forward and backward on the micro-batch ``micro``, and return its scaled loss, gradients and new buffers.
 
-    Args:
-        workers: Number of workers whose batches are concatenated in ``micro``. The sum of their losses is
-            differentiated.
-
-    Raises:
-        RunError: If a parameter that was assumed to be unused receives a gradient.
+    If ``micro`` concatenates the batches of several ``workers``, the sum of their losses is differentiated. Raises
+    RunError if a parameter that was assumed to be unused receives a gradient.
     """
 
     def part(loss: Tensor) -> Tensor:
@@ -92,9 +86,11 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
 
 
 def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, parts: Sequence[Tensor] = ()) -> Tensor:
-    """Append a 0 or 1 to ``loss`` for whether each possibly unused parameter has a gradient in ``reached``.
+    """Return ``[loss, *flags]``, with a 1 or 0 for whether each possibly unused parameter is a key of ``reached``.
 
-    If ``objective`` asks for it, the number of micro-batch losses in ``parts`` that had no labels follows.
+    ``reached`` holds the gradients; one reduction then averages the loss and finds unused parameters. If ``objective``
+    asks for it, a last entry counts the unlabeled micro-batches among the losses ``parts``. If ``objective`` tracks no
+    parameters, ``loss`` is returned as is.
     """
     if not objective.tracked_params:
         return loss
@@ -105,11 +101,7 @@ def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, part
 
 
 def reject_unexpected_gradient(name: str, micro: MicroBatch, objective: Objective) -> None:
-    """Reject a gradient for a parameter that was excluded from the optimizer and the reduction as unused.
-
-    Raises:
-        RunError: If ``name`` is in ``objective.unreached``.
-    """
+    """Raise RunError if parameter ``name``, which got a gradient from batch ``micro``, was assumed to be unused."""
     if name in objective.unreached:
         raise RunError(
             f"the loss reached parameter {name!r} in step {micro.draw.step}, although it was unused in the trial pass "
@@ -151,10 +143,9 @@ def sum_losses(losses: Sequence[Tensor]) -> Tensor:
 def evaluate_batches(
     judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
 ) -> Tensor:
-    """Evaluate the batches at the indices ``mine`` and return one float64 loss per batch, zero for the others.
+    """Evaluate the validation batches at the indices ``mine`` with ``judge(params, buffers, batch) -> loss``.
 
-    Each batch is evaluated by only one worker, so summing the results over all workers gives every loss without
-    rounding.
+    Returns one float64 loss per batch, zero at the other indices, so a sum over all workers gives every loss exactly.
     """
     template = next(iter(params.values()))
     losses = torch.zeros(len(batches), dtype=torch.float64, device=template.device)

@@ -1,4 +1,4 @@
-"""The inline (reference) engine's workers: each runs as its own coroutine on ordinary, unstacked tensors."""
+"""Simulated workers for the ``inline`` (reference) engine, which runs each one as a coroutine with its own tensors."""
 
 from __future__ import annotations
 
@@ -40,10 +40,9 @@ class EagerGradients:
 
 
 class InlineOps(SingleWorkerOps):
-    """Gradient computation and evaluation for one worker that runs as its own coroutine.
+    """Gradient computation and validation for the simulated worker with rank ``index`` and world size ``count``.
 
-    Args:
-        memory: Tensors shared with this process's other workers, or None if workers issue different collectives.
+    ``memory``, if given, lets the workers of a process share one copy of the gathered parameters and gradient sums.
     """
 
     def __init__(self, index: int, count: int, memory: BlockMemory | None = None) -> None:
@@ -97,7 +96,10 @@ class InlineOps(SingleWorkerOps):
 
 
 def inline_worker(mesh: MeshShape, index: int, seed: int, memory: BlockMemory | None = None) -> Worker:
-    """Create the handle through which simulated worker ``index`` issues collectives and computes gradients."""
+    """Create the ``Worker`` object, with its process groups, for the simulated global rank ``index`` on ``mesh``.
+
+    ``memory``, if given, lets the workers of a process share one copy of the gathered parameters and gradient sums.
+    """
 
     def axis(name: str) -> Axis:
         size = mesh.size(name)

@@ -1,8 +1,7 @@
-"""The loop that advances all worker coroutines of a process together and records their collectives and compute.
+"""The loop that runs synchronous training for a process's simulated workers and records their operations for timing.
 
-Workers advance one *wave* at a time. A wave is a set of collectives and computations that are issued together. Every
-process of a run executes this loop independently. Processes synchronize only through :meth:`Exchange.swap`, so
-collectives need no central coordinator.
+Each worker is a coroutine. All advance until they await a *wave*, a tuple of concurrent collectives and computations,
+which the loop then executes. Every process runs this loop, and they synchronize only through :meth:`Exchange.swap`.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ PacingCallback = Callable[[StepOps], None]
 
 
 class Resolver(ABC):
-    """Base class for executing the collectives and computations that a process's workers issue together (a *wave*).
+    """Base class for executors of the collectives that a process's simulated workers await in synchronous training.
 
     Attributes:
         step: The current step (0 before the first), which seeds stochastic rounding in codecs.
-        wave: Index of the current wave within the step, starting at 0.
+        wave: How many sets of concurrent operations (*waves*) the workers have completed in this step.
     """
 
     step: int = 0
@@ -50,26 +49,26 @@ class Resolver(ABC):
 
     @abstractmethod
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        """Execute the operations that each worker awaits at once; return each worker's results and timing records.
+        """Execute the concurrent operations ``waves[i]`` that each local worker i awaits; return (results, records).
 
-        The records omit collectives that only serve metrics. They are grouped into consecutive phases, since a
-        collective may be implemented as two collectives in a row.
+        ``results[i]`` has one value per operation of worker i. ``records`` describes the operations for timing, as
+        consecutive sets of concurrent ones, and omits collectives that only serve metrics.
         """
 
     def finish(self) -> None:  # noqa: B027 - not abstract: a single block needs no barrier
-        """End the step with a barrier across all processes.
-
-        Raises:
-            ProgramError: If another process has not reached the end of the step.
-        """
+        """End the training step with a barrier. Raise ProgramError if another process is not at the step's end."""
 
     def wave_header(self, wave: Wave) -> WaveHeader:
-        """Identify the concurrent operations ``wave`` by step, position and kind, to detect diverging processes."""
+        """Return a message header that names the step and the pending operations ``wave``, to detect process desync."""
         return WaveHeader(self.step, self.wave, [_kind(request) for request in wave])
 
 
 def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]) -> StepOps:
-    """Regroup each call's consecutive timing records into concurrent sets: all first records, then all second ones."""
+    """Group the timing records of concurrent operations into sets that run at the same time, in order.
+
+    ``items[i]`` has the consecutive records of operation i, such as an all-to-all and then an all-gather. For example,
+    ``[[a1, a2], [b1]]`` becomes ``((a1, b1), (a2,))``.
+    """
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
 
@@ -77,9 +76,9 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
 def resolve_wave(
     wave: Wave, execute: Callable[[Collective], tuple[Any, Sequence[CollectiveOp]]]
 ) -> tuple[list[tuple[Any, ...]], StepOps]:
-    """Execute the concurrent operations ``wave`` of a process that runs all of its workers as one coroutine.
+    """Execute the concurrent operations ``wave``, which a single coroutine awaits on behalf of all local workers.
 
-    Returns their results and timing records. ``execute`` computes both for one collective.
+    ``execute`` returns one collective's (output, timing records). The result is ``([outputs], all timing records)``.
     """
     results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
         execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
@@ -121,7 +120,10 @@ class BlockResolver(Resolver):
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
-        """Check that all workers issued the same operations, and regroup these by operation instead of by worker."""
+        """Transpose the workers' pending operations from ``waves[worker][operation]`` to ``[operation][worker]``.
+
+        Raises ProgramError unless all workers issued the same operations.
+        """
         first = waves[0]
         for position, wave in enumerate(waves):
             if not _are_alike(wave, first):
@@ -148,9 +150,10 @@ class PendingCollective(Protocol):
 def exchange_collectives(
     exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader, sums: Sequence[BlockSum] = ()
 ) -> dict[int, Iterator[Tensor]]:
-    """Exchange tensors with other processes to complete ``sums``; return those received for the collectives ``parts``.
+    """Exchange the tensors of the collectives ``parts`` with other processes; return those received, by sender.
 
-    Each round sends one message per pair of processes. Only large sums need more than one round.
+    The same messages, and further rounds if needed, complete the cross-process reductions ``sums``. ``exchange`` is the
+    transport, and ``topic`` the header with which processes check that they are at the same collective.
     """
     arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
     while sums := [total for total in sums if not total.is_complete]:
@@ -176,7 +179,7 @@ def _swap_tensors(
 
 
 def _kind(request: Request) -> str:
-    """Describe a worker's operation for comparison across processes, without its shape, which may differ among them."""
+    """Describe an operation as text, such as ``all_reduce of 'w' on axis ...``, to check that processes are in sync."""
     if isinstance(request, COLLECTIVES):
         label = request.label
         return f"{COLLECTIVE_NAMES[type(request)]} of {label.tensor!r} on axis {request.axis.name!r} ({label.purpose})"
@@ -184,7 +187,7 @@ def _kind(request: Request) -> str:
 
 
 def _signature_getter(kind: type) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a getter for the fields of the operation class ``kind`` that must be equal on all workers."""
+    """Return a function that maps an operation of class ``kind`` to the tuple of fields on which workers must agree."""
     names = [part.name for part in fields(kind) if part.name not in ("axis", "tensor")]
     if kind in COLLECTIVES:
         names.append("axis.name")
@@ -224,7 +227,7 @@ class StepOutcome:
 
 
 class LockstepBlock:
-    """One process's workers and training states, and the loop that advances them together through each collective."""
+    """The simulated workers that one process hosts, with their training states and the loop that runs their steps."""
 
     def __init__(
         self, program: Program, workers: Sequence[Worker], resolver: Resolver, hold: PacingCallback | None = None
@@ -274,26 +277,17 @@ class LockstepBlock:
         return StepOutcome(step, ops, report, observations)
 
     def save(self, workers: range) -> bytes:
-        """Serialize the training states of this process's workers after the last completed step, for a checkpoint.
+        """Serialize the training states of this process's ``workers`` (global ranks) after the last completed step.
 
-        Args:
-            workers: The indices of this process's workers.
-
-        Raises:
-            ProgramError: If a state cannot be converted to plain data.
+        Raises ProgramError if a state has a type that a checkpoint cannot hold.
         """
         return SavedBlock(workers, self._form, [to_plain(state) for state in self.states]).to_bytes()
 
     def restore(self, blocks: Sequence[Archive], workers: range, step: int) -> None:
-        """Load the workers' training states from a checkpoint. Call :meth:`start` first, to create their templates.
+        """Load the training states of this process's ``workers`` (global ranks) from a checkpoint taken after ``step``.
 
-        Args:
-            blocks: The serialized parts of one checkpoint. Only those that contain this process's workers are required.
-            workers: The indices of this process's workers.
-            step: The step after which the states were saved.
-
-        Raises:
-            InputError: If the checkpoint belongs to different workers or different training code.
+        ``blocks`` are the checkpoint's serialized parts; only those with these workers are required. Call :meth:`start`
+        first. Raises InputError if the checkpoint belongs to different workers or different training code.
         """
         saved = select_saved_states(blocks, workers, self._form, find_device(self.states))
         try:
@@ -323,7 +317,10 @@ class LockstepBlock:
     def _drive(
         self, programs: Sequence[Coroutine[Any, Any, Any]], hold: PacingCallback | None = None
     ) -> tuple[list[Any], StepOps]:
-        """Run one coroutine per worker to completion, executing the collectives that they await whenever all wait."""
+        """Run ``programs``, one coroutine per worker, to completion; return their results and the timing records.
+
+        Collectives execute once all workers await them. ``hold`` then gets the records so far, and may sleep.
+        """
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []
         try:

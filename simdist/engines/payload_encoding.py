@@ -1,9 +1,8 @@
-"""Application of a codec to a collective's tensors: splitting into messages, encoding, decoding and reassembly.
+"""Encoding and decoding of a collective's tensors with a codec, such as int8 quantization.
 
 The first ``lead`` dimensions of a tensor index workers (none for a single worker; replicas and shards if workers are
-stacked), and the rest are one worker's message. The noise of stochastic codecs is seeded by (seed, step, transfer
-label, group rank). It is therefore identical on every engine, for repeated gathers of a value within a step, and across
-the groups of an axis, so replicas with equal values send equal payloads.
+stacked), and the rest are one worker's message. Stochastic codecs are seeded by (seed, step, transfer label, group
+rank), so their noise is identical on every engine, in repeated gathers within a step, and in all groups of a mesh axis.
 """
 
 from __future__ import annotations
@@ -55,12 +54,11 @@ class GroupRanks:
 
 @dataclass(frozen=True)
 class RequestCodec:
-    """The encoder and decoder of one collective call's tensors. With ``codec`` None, they pass through unchanged.
+    """The encoder and decoder for the tensors of one collective (``request``). With ``codec`` None, it does nothing.
 
     Attributes:
-        passes: The compute dtype in which gathered parameters are consumed and scattered gradients are produced, or
-            None for the dtype of the input.
-        cache: Timing records shared by all collective calls of a run, since most recur in every step.
+        passes: The compute dtype of forward and backward, if they consume or produce the tensor; else None.
+        cache: Timing records shared by all collectives of a run, since most recur in every step.
     """
 
     codec: Codec | None
@@ -73,7 +71,10 @@ class RequestCodec:
     # -- reductions -------------------------------------------------------------------------------------------------
 
     def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
-        """Return each worker's input to a reduction, encoded and decoded to the summation dtype, and its sent size."""
+        """Encode and decode ``x``, the input of the ranks ``members`` to a reduction, as sending it would.
+
+        Returns the decoded tensor, in the dtype in which it is summed, and the size of what one rank sends.
+        """
         if self.codec is None:
             return x, _sent(x, (x,), members)
         dtype = self.codec.sum_dtype(x.dtype)
@@ -89,7 +90,7 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Encode and decode an all-reduce's sum or mean, as happens when it is sent back to the ranks."""
+        """Apply the codec's rounding to an all-reduce's result ``x``, whose first ``lead`` dims index workers."""
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
@@ -106,17 +107,17 @@ class RequestCodec:
 
     @property
     def takes_one_hop(self) -> bool:
-        """Whether this is an all-reduce in which two ranks exchange their whole payloads."""
+        """Whether this all-reduce is run as two ranks swapping their whole encoded tensors and summing locally."""
         return isinstance(self.request, Reduce) and takes_one_hop(self.request.axis, self.request.label)
 
     @property
     def is_elementwise_deterministic(self) -> bool:
-        """Whether the codec is elementwise and deterministic, so that sums do not depend on slicing or noise."""
+        """Whether encoding, if any, treats each element independently and uses no random numbers."""
         return self.codec is None or (self.codec.pointwise and self.codec.random == "no")
 
     @property
     def sums_in_low_precision(self) -> bool:
-        """Whether sums are accumulated in a low-precision wire dtype, so that the order of additions matters."""
+        """Whether sums are accumulated in the low-precision dtype that is sent, such as bfloat16."""
         return self.codec is not None and self.codec.sum_dtype(torch.float64) != torch.float64
 
     @property
@@ -127,7 +128,7 @@ class RequestCodec:
         )
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Reassemble decoded slices ``[*workers, slices, length]`` into the ``shape`` of the reduction's input."""
+        """Join decoded slices ``[*workers, slices, length]``, with ``lead`` worker dims, into the input's ``shape``."""
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim = self.request.dim
@@ -146,7 +147,10 @@ class RequestCodec:
     # -- collectives without a reduction ------------------------------------------------------------------------------
 
     def slices(self, x: Tensor, lead: int) -> Tensor:
-        """Split ``x`` by destination rank into ``[*workers, ranks, *slice]``, padding all-reduce inputs."""
+        """Split the input ``x`` into one chunk per destination rank, and return ``[*workers, ranks, *chunk]``.
+
+        The first ``lead`` dimensions of ``x`` index workers. An all-reduce's input is flattened and zero-padded first.
+        """
         size = self.request.axis.size
         if isinstance(self.request, Reduce):
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
@@ -158,7 +162,10 @@ class RequestCodec:
         return slices
 
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
-        """Encode each worker's tensor for sending. ``slices`` dimensions after the workers' index separate messages."""
+        """Encode ``x``, the input of the group ranks ``members``, and return the tensors to send.
+
+        ``slices`` is 1 if ``x`` is ``[*workers, destinations, ...]`` and each destination is encoded separately.
+        """
         if self.codec is None:
             return (x,)
         return encode_messages(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
@@ -171,10 +178,9 @@ class RequestCodec:
         members: GroupRanks,
         slice_of: int | None = None,
     ) -> Tensor:
-        """Decode a payload into messages that each have the given ``shape``.
+        """Decode the tensors ``payload`` that the group ranks ``members`` sent, to ``shape`` and ``dtype`` per rank.
 
-        Args:
-            slice_of: The destination rank, if the payload is one of several slices that were encoded together.
+        If the payload is one destination's chunk of an all-to-all, ``slice_of`` is that destination rank.
         """
         if self.codec is None:
             return payload[0]
@@ -191,7 +197,10 @@ class RequestCodec:
     # -- noise and descriptors ----------------------------------------------------------------------------------------
 
     def _expand_ranks(self, x: Tensor, members: GroupRanks) -> Tensor:
-        """Expand a shared value to one copy per rank, if the codec uses per-rank noise or rounds each addition."""
+        """Expand ``x`` to one copy per rank in ``members``, if they share one tensor but their rounding may differ.
+
+        That is the case if the codec draws separate noise for each rank, or rounds after each addition.
+        """
         assert self.codec is not None
         can_share = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
         if members.dim is None or can_share:
@@ -199,7 +208,7 @@ class RequestCodec:
         return x.expand(*(len(members.places) if i == members.dim else n for i, n in enumerate(x.shape)))
 
     def _noise(self, members: GroupRanks, what: str = "") -> Noise:
-        """Return the random stream for stochastic encoding of the messages that the ranks ``members`` send."""
+        """Return the random source for stochastic rounding on the ranks ``members``; ``what`` is added to its key."""
         assert self.codec is not None
         if self.codec.random == "no":
             return silent
@@ -220,7 +229,7 @@ class RequestCodec:
 
     @property
     def phases(self) -> tuple[str, ...]:
-        """The collectives that carry out this call; an encoded all-reduce may be an all-to-all and an all-gather."""
+        """The names of the collectives actually run, e.g. ``("all_to_all", "all_gather")`` for an int8 all-reduce."""
         if self.codec is None:
             return ()
         if self.takes_one_hop:
@@ -233,7 +242,7 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return a timing record for each collective that carries out this call, given one worker's input size."""
+        """Return a record for counting bytes and time of each collective actually run, given one rank's input size."""
         if self.codec is None:
             return ()
         request = self.request
@@ -276,14 +285,20 @@ class RequestCodec:
 
 
 def encode_messages(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:
-    """Encode ``x`` with ``codec``, as one separate message for each index of its first ``lead`` dimensions."""
+    """Encode ``x`` with ``codec`` and return the tensors to send. ``noise`` supplies stochastic rounding.
+
+    The first ``lead`` dimensions are batch dimensions: each of their entries is encoded as a separate message.
+    """
     if codec.pointwise:
         return codec.to_wire(x, noise)
     return codec.to_wire(x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1), noise)
 
 
 def decode_messages(codec: Codec, payload: Payload, shape: Sequence[int], dtype: torch.dtype, noise: Noise) -> Tensor:
-    """Decode a payload into messages of the given ``shape``, keeping the leading dimensions that index them."""
+    """Decode the received tensors ``payload`` with ``codec``, and return a ``dtype`` tensor ``[..., *shape]``.
+
+    The leading dimensions index separately encoded messages. ``noise`` replays the sender's random numbers.
+    """
     message_shape = torch.Size(shape)
     if codec.pointwise:
         return codec.from_wire(payload, message_shape.numel(), dtype, noise)

@@ -1,4 +1,4 @@
-"""The interface for exchanging tensors between processes that host workers, and a single-process no-op version."""
+"""The interface for sending tensors between the OS processes that host simulated workers."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class TensorSpec:
 
 
 class Exchange(ABC):
-    """A transport for tensors between a synchronous run's processes, each hosting a *block* (range) of workers.
+    """Base class for transports that send tensors between the OS processes that host a run's simulated workers.
 
     Attributes:
-        blocks: The worker range of every block, contiguous and in order.
-        me: Index of this block.
-        machines: The machine of every block; empty if that is unknown.
+        blocks: The range of workers that each process hosts, contiguous and in order.
+        me: Index of this process in ``blocks``.
+        machines: The machine of each process; empty if that is unknown.
     """
 
     blocks: Sequence[range]
@@ -46,20 +46,14 @@ class Exchange(ABC):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
-        """Send ``outgoing[b]`` to each process b and return the tensors it sends, described by ``incoming[b]``.
+        """Send ``outgoing[p]`` to each process p, and return by process the tensors that ``incoming`` describes.
 
-        Raises:
-            ProgramError: If another process sends a different ``topic``, the header that identifies its step and
-                collectives.
+        ``topic`` identifies the current step and collectives. Raises ProgramError if another process's differs.
         """
 
     @abstractmethod
     def barrier(self, topic: WaveHeader) -> None:
-        """Wait until all other processes reach this barrier.
-
-        Raises:
-            ProgramError: If another process is at a different step or collective than ``topic`` names.
-        """
+        """Wait for all other processes. Raise ProgramError if one is not at the point of training named ``topic``."""
 
 
 class SingleBlockExchange(Exchange):
