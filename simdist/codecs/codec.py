@@ -1,8 +1,7 @@
-"""Base classes and registry for codecs, which encode tensors into the payloads that are sent.
+"""Base classes and registry for codecs, which cast, quantize or sparsify tensors for communication.
 
-A codec is an immutable value whose fields are its settings. A scenario refers to it as ``int8`` or
-``int8(bucket=256)``. Codecs are stateless tensor functions, so stateful algorithms such as error feedback can use them
-too.
+A codec is immutable and stateless, and its fields are its settings. A scenario refers to it as ``int8`` or
+``int8(bucket=256)``. The encoded tensors that it produces are called the *payload*.
 """
 
 from __future__ import annotations
@@ -40,19 +39,17 @@ class Noise(Protocol):
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
-        """Draw uniform samples in [0, 1) for the stochastic encoding of a batch of vectors (messages).
+        """Return uniform samples in [0, 1) of the given ``shape``, for stochastic rounding or sampling in a codec.
 
-        Args:
-            shape: The leading dimensions of the tensor being encoded, followed by the number of samples per message;
-                for example, that tensor's shape. A draw that ``decode`` repeats must have exactly one dimension after
-                the leading ones.
+        ``shape`` is the leading dimensions of the tensor being encoded, followed by the number of samples per vector. A
+        draw that ``decode`` repeats must have exactly one dimension after the leading ones.
         """
         ...
 
 
 @dataclass(frozen=True)
 class Messages:
-    """The sizes of a batch of equally long vectors to send (messages), for estimating the cost of coding them.
+    """The size of a batch of equally long vectors (messages), for estimating the cost of encoding or decoding them.
 
     Attributes:
         length: Elements per message.
@@ -85,7 +82,7 @@ class Messages:
 
 
 class Codec(Settings, ABC):
-    """Base class for codecs, which encode messages into payload tensors and decode them again.
+    """Base class for codecs, which compress vectors (messages) into tensors to send (the payload) and decode them.
 
     A message is a vector along the last dimension of ``x``. All leading dimensions index messages (by worker or by
     destination), and each message is encoded independently.
@@ -116,13 +113,13 @@ class Codec(Settings, ABC):
 
     @abstractmethod
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Decode a payload into messages ``[..., length]`` of the given ``dtype``."""
+        """Decode the output of :meth:`encode` to ``[..., length]`` in ``dtype``; ``noise`` replays the sender's RNG."""
 
     def select_for(self, name: str, role: str) -> Codec:
-        """Return the codec for one parameter's gradient, given its name and kind (``role``); by default this one.
+        """Return the codec for the gradient of parameter ``name``, to allow per-layer compression; by default ``self``.
 
-        ``role`` is ``matrix``, ``embedding``, ``head`` or ``vector``. Only codecs in a scenario's ``compression``
-        section are asked, because those in its ``wire`` section encode several parameters as one message.
+        ``role`` is the kind of parameter: ``matrix``, ``embedding``, ``head`` or ``vector``. It is called only for
+        codecs in a scenario's ``compression`` section; those under ``wire`` encode several parameters at once.
         """
         return self
 
@@ -137,10 +134,8 @@ class Codec(Settings, ABC):
     def to_wire(self, x: Tensor, noise: Noise, slices: bool = False) -> Payload:
         """Encode ``x`` into the tensors to send, first upcasting it to at least float32 if the codec is lossy.
 
-        In bfloat16, scales and codes above 256 would be rounded, and 32767 would become 32768 and overflow int16.
-
-        Args:
-            slices: Whether ``x`` contains slices of one message, in which case :meth:`encode_slices` is called.
+        The upcast keeps scales and integer codes exact. With ``slices``, ``x`` is ``[..., receivers, length]`` and is
+        passed to :meth:`encode_slices`. ``noise`` is the random source for stochastic rounding.
         """
         inner = x.dtype if self.lossless(x.dtype) else torch.promote_types(x.dtype, torch.float32)
         encode = self.encode_slices if slices else self.encode
@@ -155,10 +150,9 @@ class Codec(Settings, ABC):
         return {}
 
     def _check_payload_size(self, payload: Payload, x: Tensor) -> None:
-        """Check that the encoded size per message does not depend on the values, which would make it vary by engine.
+        """Check that the size of ``payload``, the encoding of ``x``, does not depend on the values of ``x``.
 
-        Raises:
-            InputError: If the size differs from that of an earlier message with the same length and dtype.
+        Raises InputError if an earlier vector of the same length and dtype was encoded in a different number of bytes.
         """
         size = payload_bytes(payload) // max(1, x.shape[:-1].numel())
         first = self.sizes_seen.setdefault((x.shape[-1], x.dtype), size)
@@ -170,7 +164,10 @@ class Codec(Settings, ABC):
             )
 
     def from_wire(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
-        """Decode a received payload to ``[..., length]`` in ``dtype``, computing in at least float32 if lossy."""
+        """Decode the received tensors ``payload`` to ``[..., length]`` in ``dtype``; the inverse of :meth:`to_wire`.
+
+        A lossy codec computes in at least float32. ``noise`` replays the sender's random numbers.
+        """
         inner = dtype if self.lossless(dtype) else torch.promote_types(dtype, torch.float32)
         if payload:
             noise = _move_noise(noise, payload[0].device)
@@ -182,7 +179,10 @@ class Codec(Settings, ABC):
         return {}
 
     def _reuse_shapes(self, options: object, inputs: Payload, call: Callable[[], Payload]) -> Payload:
-        """Return ``call()``. For meta ``inputs`` of shapes seen before, skip it and reuse the cached output shapes."""
+        """Return ``call()``, which encodes or decodes ``inputs``, but skip repeated calls on meta tensors for speed.
+
+        If ``options`` and the inputs' shapes and dtypes were seen before, return meta tensors of the cached shapes.
+        """
         if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
             return call()
         key = options, *((x.shape, x.dtype) for x in inputs)
@@ -214,15 +214,14 @@ class Codec(Settings, ABC):
         return False
 
     def sum_dtype(self, dtype: torch.dtype) -> torch.dtype:
-        """Return the dtype in which decoded messages are summed, given the run's ``dtype``."""
+        """Return the dtype in which a reduction accumulates decoded tensors whose original dtype is ``dtype``."""
         return dtype
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return what an all-reduce delivers to each rank when the decoded messages sum to ``total``.
+        """Return an all-reduce's output, given the sum ``total`` of its inputs; by default, its encode-decode result.
 
-        Used only with ``reduction = "sum"``. By default the sum is encoded and decoded like any message. Override this
-        if a second encoding would do more than change the dtype, because a real all-reduce returns the sum of the
-        payloads.
+        Used only with ``reduction = "sum"``. Override this if encoding and decoding the sum would do more than change
+        its dtype, because a real all-reduce returns the sum of the payloads. ``noise()`` creates the random source.
         """
         return self.round_trip(total, noise)
 
@@ -252,16 +251,18 @@ class Codec(Settings, ABC):
         return f"{name}{self.label.removeprefix(self.name)}"
 
     def round_trip(self, x: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return ``x`` as a receiver sees it, encoded and decoded. Each ``noise()`` must restart one random stream."""
+        """Encode and decode ``x``, and return the result, which is what a receiver would see.
+
+        ``noise`` is needed for stochastic codecs. Each call of it must return the same random stream from its start.
+        """
         restart = noise or (lambda: silent)
         return self.from_wire(self.to_wire(x, restart()), x.shape[-1] if x.ndim else 1, x.dtype, restart())
 
 
 def encoding(codec: Codec, sent: Messages) -> CodingCost | None:
-    """Return the compute cost of encoding messages, or None if the codec is lossless for their dtype.
+    """Return the FLOPs, memory traffic and kernels of encoding the vectors ``sent``; None if ``codec`` is lossless.
 
-    Raises:
-        InputError: If the codec returns an invalid cost.
+    Raises InputError if the codec reports an invalid cost.
     """
     if codec.lossless(sent.dtype):
         return None
@@ -269,10 +270,9 @@ def encoding(codec: Codec, sent: Messages) -> CodingCost | None:
 
 
 def decoding(codec: Codec, received: Messages) -> CodingCost | None:
-    """Return the compute cost of decoding and summing messages, or None if neither is needed.
+    """Return the compute cost of decoding and summing the vectors ``received``, or None if neither is needed.
 
-    Raises:
-        InputError: If the codec returns an invalid cost.
+    Raises InputError if the codec reports an invalid cost.
     """
     if codec.lossless(received.dtype):
         if not received.summed or received.count == 1:
@@ -291,7 +291,7 @@ def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> Coding
 
 
 def silent(shape: Sequence[int]) -> Tensor:
-    """Raise AssertionError. This replaces the random number source of codecs that declare themselves deterministic."""
+    """Raise AssertionError: the random source passed to codecs that declare that they draw no random numbers."""
     raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
 
 
@@ -308,7 +308,7 @@ def _move_noise(noise: Noise, device: torch.device) -> Noise:
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:
-    """Return one worker's bytes of the encoded tensors ``payload``, which hold the data of ``copies`` workers."""
+    """Return the total bytes of the tensors ``payload``, divided by the number of workers stacked in them."""
     total = sum(part.numel() * part.element_size() for part in payload)
     assert total % copies == 0, "stacked workers have equal payloads"
     return total // copies

@@ -69,15 +69,15 @@ class LedgerEntry:
 
     @property
     def routing_key(self) -> tuple[object, ...]:
-        """A key that is equal for log entries that send the same messages.
+        """A key that is equal for log entries that send the same bytes between the same ranks, to merge them.
 
-        Algorithms are compared by ``id`` because hashing them is slow, so the key is valid only while they exist.
+        It contains the ``id`` of each collective algorithm, so it is valid only while those objects exist.
         """
         return (self.op, self.axis, self.payload_bytes, self.root, self.workers, *map(id, self.plans))
 
 
 class _Rows(NamedTuple):
-    """Consecutive logged transfers of one step, with their (start, end) seconds or a function that yields those."""
+    """Consecutive communication log entries of one step, and their (start, end) times or a function yielding them."""
 
     step: int
     entries: Sequence[LedgerEntry]
@@ -85,10 +85,9 @@ class _Rows(NamedTuple):
 
 
 class Ledger:
-    """A run's communication log, with one row per collective or message. Identical steps share their row objects.
+    """A run's communication log, with one row per collective or point-to-point message and the bytes that it sends.
 
-    Args:
-        plans: maps a step's operations to the algorithm of each process group, for each of its collectives in order.
+    ``plans(step_operations)[i][g]`` is the algorithm, such as a ring, of the step's collective i in process group g.
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
@@ -108,7 +107,10 @@ class Ledger:
     def make_collective_entry(
         self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()
     ) -> LedgerEntry:
-        """Build the log entry of a collective on all process groups of its mesh axis, or only on ``workers``."""
+        """Build the log entry, with bytes sent, of the collective ``op``, given each process group's algorithm.
+
+        The entry covers all groups of the collective's mesh axis, or only the group of the global ranks ``workers``.
+        """
         size = self.mesh.size(op.axis)
         # Deduplicate algorithms by identity: equivalent groups share one object, and hashing is linear in group size.
         distinct = {id(plan): plan for plan in plans}
@@ -153,7 +155,7 @@ class Ledger:
         return tuple(entries)
 
     def _look_up(self, ops: StepOps) -> tuple[tuple[LedgerEntry, ...], int]:
-        """Return the log entries of a training step's collectives and their total bytes, cached by ``ops``."""
+        """Return (log entries, total bytes sent) for the collectives among a step's operations ``ops``, cached."""
         # Hashing a step is expensive, and consecutive steps are usually the same object.
         if self._latest is None or self._latest[0] is not ops:
             known = self._steps.get(ops)
@@ -164,20 +166,23 @@ class Ledger:
         return self._latest[1]
 
     def list_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
-        """Return the log entries for the collectives of a synchronous training step, without recording them."""
+        """Return the log entries for the collectives among a step's operations ``ops``, without logging them."""
         return self._look_up(ops)[0]
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
-        """Record the collectives of a synchronous training step, given the (start, end) time of each in order."""
+        """Log the collectives among the operations ``ops`` of a step, given the (start, end) seconds of each."""
         entries = self.list_entries(ops)
         self._parts.append(_Rows(step, entries, tuple(span for _, span in zip(entries, times, strict=True))))
 
     def defer_step(self, step: int, ops: StepOps, times: Callable[[], Iterable[tuple[float, float]]]) -> None:
-        """Log the collectives of a synchronous step, calling ``times`` for their (start, end) times only on demand."""
+        """Log the collectives among the operations ``ops`` of a training step, but compute their times lazily.
+
+        ``times()`` is called only when the log is read, and yields the (start, end) seconds of each collective.
+        """
         self._parts.append(_Rows(step, self.list_entries(ops), times))
 
     def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
-        """Record one collective or message of an asynchronous run."""
+        """Log one collective or message of training step ``step``, with its simulated start and end in seconds."""
         last = self._parts[-1] if len(self._parts) > self._first_part else None
         if last and last.step == step and isinstance(last.entries, list) and isinstance(last.times, list):
             last.entries.append(entry)
@@ -186,7 +191,7 @@ class Ledger:
             self._parts.append(_Rows(step, [entry], [(start, end)]))
 
     def step_bytes(self, ops: StepOps) -> int:
-        """Return the total bytes sent by all workers in a step."""
+        """Return the total bytes that all workers send in a training step with the recorded operations ``ops``."""
         return self._look_up(ops)[1]
 
     def __len__(self) -> int:
@@ -207,10 +212,9 @@ class Ledger:
         return sent
 
     def count_entries(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Return each distinct log entry since the last change of mesh, in order, with how often it was logged.
+        """Return (log entry, times logged) for each distinct entry, in order, since the device mesh last changed.
 
-        Args:
-            occurrences: maps a step number to the number of times that its transfers are counted; by default once.
+        ``occurrences(step)`` is the weight with which a step's entries are counted; by default 1.
         """
         parts = self._parts[self._first_part :]
         repeats = Counter[int]()
@@ -225,9 +229,9 @@ class Ledger:
         return [(entry, rows[key]) for key, entry in distinct.items()]
 
     def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Count the transfers logged since the last change of mesh, merging those that send identical messages.
+        """Return (log entry, count) pairs, merging entries that send the same bytes between the same ranks.
 
-        ``occurrences`` maps a step number to how often its transfers are counted; by default once.
+        Only steps since the device mesh last changed are counted, each ``occurrences(step)`` times; by default once.
         """
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
         for entry, rows in self.count_entries(occurrences):
@@ -241,7 +245,7 @@ class Ledger:
             yield from zip(repeat(step), entries, times() if callable(times) else times)
 
     def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
-        """Return each logged transfer's step, the distinct log entries, and each transfer's index into those."""
+        """Return the log as ``(steps, entries, indices)``: row i is ``entries[indices[i]]`` in step ``steps[i]``."""
         rows = [entry for part in self._parts for entry in part.entries]
         entries = {id(entry): entry for entry in rows}
         index_of = {key: index for index, key in enumerate(entries)}

@@ -1,4 +1,4 @@
-"""Evaluation of formulas block by block, so that their temporaries stay in the CPU cache."""
+"""Evaluation of tensor expressions in chunks (*blocks*), so that their temporaries stay in the CPU cache."""
 
 from __future__ import annotations
 
@@ -19,12 +19,10 @@ def has_blocks(x: Tensor) -> bool:
 
 
 def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor) -> tuple[Tensor, ...]:
-    """Return ``formula(*operands)`` without allocating full-size temporaries on the CPU.
+    """Return ``formula(*operands)``, evaluated in chunks on the CPU to avoid full-size temporaries.
 
-    Args:
-        formula: An elementwise function whose results all depend on the first operand. It must use only basic
-            arithmetic and square roots, which round identically wherever an element lies in a block.
-        operands: Tensors that broadcast against each other.
+    The operands must broadcast. ``formula`` must be elementwise, and all its results must depend on the first operand.
+    It may use only basic arithmetic and square roots, whose rounding does not depend on the chunking.
     """
     first = operands[0]
     if not has_blocks(first):
@@ -43,9 +41,9 @@ def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor)
 
 
 def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
-    """Return ``a @ b`` in chunks of dimension 0, which indexes data-parallel replicas and may be 1 in ``b``.
+    """Return ``a @ b``, computed in chunks along dimension 0 if ``a`` is large and ``b`` is broadcast along it.
 
-    Broadcasting in ``torch.matmul`` would otherwise copy a ``b`` that the replicas share once for every replica.
+    This saves memory, because ``torch.matmul`` would otherwise copy ``b`` once for each index of that dimension.
     """
     is_shared = a.ndim == b.ndim > 3 and b.shape[0] == 1 < a.shape[0]
     # With several threads, torch multiplies a batch of one matrix with a different kernel, which rounds differently.

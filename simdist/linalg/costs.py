@@ -60,18 +60,15 @@ def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
 
 
 def matmul_cost(m: int, n: int, k: int, matrices: float = 1) -> Cost:
-    """Return the cost of ``[m, k] @ [k, n]``."""
+    """Return the FLOPs and memory traffic of a batch of ``matrices`` products ``[m, k] @ [k, n]``."""
     return Cost(matrices * 2.0 * m * n * k, matrices * (m * k + k * n + m * n))
 
 
 def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
-    """Return the cost of ``steps`` quintic Newton-Schulz iterations.
+    """Return the compute cost of ``steps`` quintic Newton-Schulz iterations on ``matrices`` matrices of m x n.
 
     For a matrix Y with sides s <= l, each iteration takes ``2 s^2 l`` FLOPs for ``A = Y Y^T``, ``2 s^3`` for ``A A``
-    and ``2 s^2 l`` for the final matmul with Y.
-
-    Args:
-        symmetric: whether the kernels compute only half of the two symmetric matmuls.
+    and ``2 s^2 l`` for the final matmul with Y. With ``symmetric``, the first two compute only half of their output.
     """
     short = min(m, n)
     long = max(m, n)
@@ -83,7 +80,7 @@ def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetri
 
 
 def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of Householder QRs. R and Q each take ``2 rows columns^2 - 2/3 columns^3`` FLOPs per matrix."""
+    """Return the FLOPs, memory traffic and kernel launches of ``matrices`` reduced QRs of ``[rows, columns]``."""
     flops = count_qr(rows, columns)
     return Cost(
         matrices * flops,
@@ -95,25 +92,28 @@ def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
 
 
 def cholesky_cost(n: int, matrices: float = 1) -> Cost:
-    """Return the cost of a Cholesky factorization of an n x n matrix, n^3 / 3 FLOPs."""
+    """Return the compute cost of ``matrices`` Cholesky factorizations of size n x n, at n^3 / 3 FLOPs each."""
     return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
 
 
 def triangular_solve_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of multiplying a ``[rows, columns]`` matrix by the inverse of a triangular matrix."""
+    """Return the compute cost of ``matrices`` solves ``X @ inv(R)``, for X ``[rows, columns]`` and triangular R."""
     return Cost(
         matrices * count_triangular_solve(columns, rows), matrices * (2 * rows * columns + columns**2), "solves"
     )
 
 
 def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
-    """Return the costs of Cholesky QR: per pass, a Gram matrix, its factorization and a triangular solve."""
+    """Return the compute costs of Cholesky QR on ``matrices`` matrices ``[rows, columns]``, repeated ``passes`` times.
+
+    Each pass has three entries: the Gram matrix, its Cholesky factorization and a triangular solve.
+    """
     gram = Cost(matrices * 2.0 * rows * columns**2, matrices * (rows * columns + columns**2))
     return (gram, cholesky_cost(columns, matrices), triangular_solve_cost(rows, columns, matrices)) * passes
 
 
 def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
-    """Return the cost of a thin SVD with both factors, via QR: ``6 long short^2 + 20 short^3`` FLOPs per matrix."""
+    """Return the FLOPs, memory traffic and kernel launches of ``matrices`` thin SVDs of m x n, with U and V."""
     short = min(m, n)
     flops = count_svd(m, n)
     return Cost(
@@ -122,9 +122,9 @@ def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
 
 
 def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
-    """Return the costs of a rank-k truncated SVD by randomized block Krylov, with blocks of ``width`` columns.
+    """Return the cost of each part of a rank-k SVD of ``matrices`` m x n matrices by randomized block Krylov.
 
-    They cover the matmuls, the QRs, the projection, its small SVD, and the final sum of singular pairs.
+    The method runs ``iterations`` power iterations on a block of ``width`` columns, then QRs and a small SVD.
     """
     short = min(m, n)
     long = max(m, n)

@@ -15,7 +15,7 @@ def count_geqrf(m: int, n: int) -> float:
 
 
 def count_orgqr(m: int, n: int, k: int) -> float:
-    """Return the FLOPs of forming n columns of the m x m matrix Q from k reflections."""
+    """Return the FLOPs of forming n columns of a QR's m x m Q from k Householder reflectors (LAPACK ``orgqr``)."""
     return 4.0 * m * n * k - 2.0 * (m + n) * k**2 + 4.0 * k**3 / 3
 
 
@@ -31,7 +31,7 @@ def count_qr(m: int, n: int, mode: str = "reduced") -> float:
 
 
 def count_svd(m: int, n: int, full: bool = False, vectors: bool = True) -> float:
-    """Return the FLOPs of an m x n SVD that starts with a QR (R-SVD), with full, thin or no singular vectors."""
+    """Return the FLOPs of an m x n SVD; ``full`` is torch's ``full_matrices``, and ``vectors`` includes U and V."""
     long = max(m, n)
     short = min(m, n)
     if not vectors:

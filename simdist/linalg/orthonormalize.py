@@ -78,8 +78,7 @@ class GramFactor(NamedTuple):
     def upper(self) -> Tensor:
         """The upper-triangular R of ``W = Q R`` in float64, where ``W^T W`` is the factorized Gram matrix.
 
-        For a column j that was dropped as dependent or as noise, row j and column j of R are those of the identity, so
-        R omits that column's components along the kept ones.
+        If column j of W was dropped as linearly dependent or as noise, row j and column j of R are the identity's.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
         return mask_with_identity(self.keep, self.lower.mT * norms)
@@ -103,10 +102,7 @@ class GramFactor(NamedTuple):
 
 
 def mask_with_identity(keep: Tensor, square: Tensor) -> Tensor:
-    """Replace the rows and columns of ``square`` (``[..., r, r]``) with the identity's where ``keep`` is False.
-
-    ``keep`` has shape ``[..., 1, r]``.
-    """
+    """Reset row and column j of ``square`` (``[..., r, r]``) to the identity's where ``keep[..., 0, j]`` is False."""
     identity = torch.eye(square.shape[-1], dtype=square.dtype, device=square.device)
     return torch.where(keep & keep.mT, square, identity)
 
@@ -191,12 +187,11 @@ def factorize_gram(
 
 
 def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFactor:
-    """Refactorize ``gram`` with a diagonal shift where 16-bit rounding makes its factor ``plain`` unreliable.
+    """Return ``plain``, the Cholesky factor of ``gram``, recomputed with a diagonal shift where it is unreliable.
 
-    A 16-bit Gram matrix cannot distinguish nearly parallel columns from dependent ones, and float16 also loses very
-    small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps the resulting Q bounded and improves its
-    conditioning. Unless this is the ``last`` Cholesky QR pass, all columns are kept and the next pass decides which to
-    drop. Matrices that need no shift keep their factor from ``plain``.
+    A Gram matrix rounded to 16 bits cannot distinguish nearly parallel columns from dependent ones, and float16 also
+    loses very small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps Q bounded. Unless this is the
+    ``last`` pass of a repeated Cholesky QR, all columns of such a matrix are kept for the next pass to judge.
     """
     shifts = plain.has_16_bits & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     keep = plain.keep if last else plain.keep | shifts

@@ -1,4 +1,4 @@
-"""Thresholds below which a direction of a matrix is rounding error.
+"""Thresholds below which a singular value of a matrix is treated as rounding error.
 
 Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
 ``e (m^-1/2 + n^-1/2)`` times the matrix's Frobenius norm, so both thresholds decrease as the matrix grows. In a 16-bit
@@ -16,7 +16,7 @@ _GAP = 4
 
 
 def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
-    """Estimate the rounding error that computing with an m x n matrix leaves in any one singular direction.
+    """Estimate the size below which a computed singular value of an m x n matrix is only rounding error.
 
     The result is relative to the Frobenius norm. Matmuls and factorizations accumulate in float32 or wider, whatever
     ``dtype`` stores their results.
@@ -28,14 +28,11 @@ def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
 
 
 def find_storage_noise(lengths: Tensor, norm: Tensor, m: int, n: int, dtype: torch.dtype) -> Tensor:
-    """Return a mask of the singular directions that a rank-deficient m x n matrix has only from rounding to ``dtype``.
+    """Return a mask of the singular values of an m x n matrix that are nonzero only because of rounding to ``dtype``.
 
-    A spectrum that decays smoothly through the rounding error has no numerical rank. Its weak directions still carry
-    signal, so they are masked only if a gap separates them from the others.
-
-    Args:
-        lengths: ``[..., r]``, singular values or the diagonal of R in the matrix's QR.
-        norm: ``[..., 1]``, the Frobenius norm.
+    ``lengths`` (``[..., r]``) holds the singular values, or the diagonal of R in a QR, and ``norm`` (``[..., 1]``) the
+    Frobenius norm. Small values are masked only if a gap separates them from the rest, since those of a smoothly
+    decaying spectrum still carry signal.
     """
     floor = 0.6 * _compute_spread(m, n) * torch.finfo(dtype).eps * norm
     weak = lengths <= floor

@@ -35,7 +35,10 @@ def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
 
 
 def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
-    """Return CPU zeros whose memory is allocated on first write. Only ``filled`` leading batch items may be written."""
+    """Return a zero CPU tensor backed by ``mmap``, so that the padding of a batch of matrices occupies no memory.
+
+    The first ``filled`` matrices may be written. The rest are padding and must stay zero.
+    """
     pages = mmap.mmap(-1, prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)
     batch = torch.frombuffer(pages, dtype=dtype).view(tuple(shape))
     setattr(batch, _FILLED, filled)
@@ -45,14 +48,12 @@ def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
 def skip_padding(
     function: Callable[..., Tensor], filled: int, padded: Sequence[Tensor], *others: Tensor | float
 ) -> Tensor:
-    """Return ``function(*padded, *others)``, without computing or storing the matrices that only pad the batch.
+    """Return ``function(*padded, *others)`` for zero-padded batches of matrices, without computing the padding.
 
     Args:
         function: Maps batches ``[..., matrices, rows, columns]`` to one such batch, treating each matrix independently.
-            It must return a zero matrix wherever all of ``padded`` are zero. It may overwrite and return its first
-            argument.
-        filled: The number of matrices before the padding. If a lossy codec has made the padding of ``padded`` nonzero,
-            the whole batch is computed.
+            It must return zeros where all of ``padded`` are zero, and may overwrite and return its first argument.
+        filled: The number of matrices before the padding. If the padding is not zero, the whole batch is computed.
     """
     operands = (*padded, *others)
     count = padded[0].shape[-3]

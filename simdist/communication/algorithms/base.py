@@ -1,13 +1,11 @@
-"""Base classes for collective algorithms and for *profiles*: rules, such as NCCL's, that select among them.
+"""Base classes for collective algorithms, such as a ring, and for selectors that choose among them as NCCL does.
 
-An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each round of messages (called a step in
-:class:`Phase`). It handles neither tensor values nor time. Each round is a barrier within its process group: it starts
-once all messages of the previous round have arrived. Pipelined algorithms also provide a timing model without barriers
-(:mod:`simdist.communication.algorithms.pipelining`).
+An algorithm (:class:`Plan`) lists the byte ranges that each rank sends in each round of messages. It handles neither
+tensor values nor time. A round starts once all messages of the previous round have arrived. Pipelined algorithms also
+provide a timing model without these barriers (:mod:`simdist.communication.algorithms.pipelining`).
 
-Throughout this package, S is the payload in bytes (see :class:`simdist.communication.descriptors.CollectiveOp`), n or
-``members`` is the group size, and a member is a rank within the group. The byte formulas follow Thakur, Rabenseifner &
-Gropp 2005.
+Throughout this package, S is the payload in bytes (see :class:`simdist.communication.descriptors.CollectiveOp`), and n
+or ``members`` is the group size. The byte formulas follow Thakur, Rabenseifner & Gropp 2005.
 """
 
 from __future__ import annotations
@@ -51,17 +49,14 @@ class GroupShape(NamedTuple):
 
     @classmethod
     def flat(cls, members: int) -> GroupShape:
-        """Return the layout of a process group with no hierarchy: all ranks are equally near each other."""
+        """Return the layout of a process group of ``members`` ranks that are all equally close on the network."""
         return cls(members, (0,) * members)
 
 
 class Collectives(Settings, ABC):
-    """Base class of the setting that picks collective algorithms: a fixed one, or a selector such as NCCL's.
+    """Base class for values of ``network.collectives``: a fixed collective algorithm, or a selector such as NCCL's.
 
-    A scenario sets it as ``network.collectives``. Pydantic fields of a subclass are its user settings.
-
-    Attributes:
-        name: the name used in ``network.collectives``.
+    ``name`` is the value that selects a subclass in a scenario, and its pydantic fields are its user settings.
     """
 
     name: ClassVar[str]
@@ -70,35 +65,35 @@ class Collectives(Settings, ABC):
     def choose(
         self, op: str, payload_bytes: int, group: GroupShape, root: int, seconds: Callable[[Plan], float]
     ) -> Plan:
-        """Select the algorithm for one collective; ``seconds`` estimates the duration of a candidate."""
+        """Return the algorithm for the collective ``op``, such as ``all_reduce``, of ``payload_bytes`` on ``group``.
+
+        ``root`` is the source rank of a broadcast, and ``seconds(algorithm)`` estimates a candidate's duration.
+        """
 
     @property
     def meets(self) -> float | None:
-        """Tolerance in seconds for matching sends with receives, or None if sends do not wait for the receiver.
+        """None if point-to-point sends start at once; otherwise they wait for the matching receive to be posted.
 
-        If it is not None, a point-to-point send waits until the matching receive is posted
-        (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the tolerance count as simultaneous.
+        The value is the tolerance in seconds within which a send and a receive count as posted simultaneously.
         """
         return None
 
 
 class Plan(Collectives):
-    """Base class of collective algorithms, which define the messages of each collective and hold no state.
+    """Base class for collective algorithms, such as a ring, which define how many bytes each rank sends to whom.
 
-    An algorithm affects bytes and time, never values. ``phases`` returns the messages to simulate, and ``sent`` each
-    rank's bytes for the ledger. The two must agree, and both must handle ``all_reduce``, ``all_gather``,
-    ``reduce_scatter``, ``all_to_all`` and ``broadcast``. Select a subclass with ``network.collectives=FILE.py:Name``;
-    ``OneShot`` in ``scenarios/custom_topology.py`` is an example.
-
-    Attributes:
-        name: the value recorded in the ``plan`` column of the run's communication log (the ledger).
+    An algorithm is stateless and affects bytes and time, never values. ``phases`` returns the messages to simulate, and
+    ``sent`` each rank's bytes for the communication log, which lists the algorithm's ``name`` under ``plan``. The two
+    must agree, and handle ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` and ``broadcast``. Select
+    a subclass with ``network.collectives=FILE.py:Name``; ``OneShot`` in ``scenarios/custom_topology.py`` is an example.
     """
 
     @abstractmethod
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
-        """Return the byte ranges that the ranks send in each round of a collective on ``members`` >= 2 ranks.
+        """Return the messages of the collective ``op`` on ``members`` >= 2 ranks; ``root`` is a broadcast's source.
 
-        Consecutive rounds that follow one pattern, such as a ring reduce-scatter, form one :class:`Phase`.
+        Each :class:`Phase` lists the byte ranges sent in consecutive rounds that follow one pattern. For example, a
+        ring all-reduce has two phases: a reduce-scatter and an all-gather.
         """
 
     @abstractmethod
@@ -106,35 +101,33 @@ class Plan(Collectives):
         """Return the number of bytes that each of the ``members`` ranks sends in the collective ``op``."""
 
     def rounds(self, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-        """Return the messages of a collective as (messages sent concurrently, times repeated) pairs, in order.
+        """Return the messages of the collective ``op`` on ``members`` ranks, as (round, repeat count) pairs in order.
 
-        A single rank needs no rounds. Empty messages, which occur when the payload has fewer bytes than the group has
-        ranks, are kept because they still incur latency.
+        A round is a tuple of concurrent (source rank, target rank, bytes) messages, including empty ones, which still
+        incur latency. ``root`` is the source rank of a broadcast.
         """
         # Large groups with unequal chunks produce millions of messages, too many to cache.
         build = _rounds if members <= 64 else _rounds.__wrapped__
         return build(self, op, payload_bytes, members, root)
 
     def in_flight(self, op: str) -> int:
-        """Return the number of pipelined segments into which each round of messages is split.
+        """Return the number of pipelined segments into which each round of messages of the collective ``op`` is split.
 
-        With 1, each round is a barrier. Otherwise that many segments are in flight at once, and their latencies
-        overlap.
+        With 1, each round is a barrier. Otherwise that many segments are in flight at once, so their latencies overlap.
         """
         return 1
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
-        """Return a timing model in which data flows without barriers, or None to time each round of messages in turn.
+        """Return a pipelined timing model of the collective ``op``, or None to time its rounds of messages in turn.
 
-        The model affects only the duration. Byte counts always come from :meth:`phases`.
+        In the model, data flows through the ``members`` ranks without barriers. It does not affect byte counts.
         """
         return None
 
     def asks(self, op: str) -> bool:
-        """Return whether a sender waits for the acknowledgment of earlier pipelined data before sending more.
+        """Return whether senders in the collective ``op`` wait for earlier data to be acknowledged (flow control).
 
-        The acknowledgment adds the latency of the return path. Empty messages do not wait. This matters only when
-        several segments are in flight (:meth:`in_flight`).
+        Waiting adds the return path's latency to nonempty messages. It matters only if :meth:`in_flight` exceeds 1.
         """
         return False
 
@@ -148,7 +141,7 @@ class Plan(Collectives):
         return self.on(group)
 
     def on(self, group: GroupShape) -> Plan:
-        """Return this algorithm adapted to where a process group's ranks are placed; by default, unchanged."""
+        """Return this algorithm specialized to the servers and NICs that ``group``'s ranks use; by default ``self``."""
         return self
 
 
@@ -156,10 +149,7 @@ collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
 def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
-    """Raise InputError if a user's collective algorithm reports other byte counts than its messages add up to.
-
-    Built-in algorithms are skipped because the test suite checks this invariant for them.
-    """
+    """Raise InputError if a user's collective algorithm ``plan`` reports bytes that its messages do not add up to."""
     if is_built_in(plan) or members == 1:
         return
     got = (
