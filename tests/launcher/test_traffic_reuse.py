@@ -1,4 +1,4 @@
-"""Backward passes and updates that repeat run without the dispatch mode, and are recorded as if they had it."""
+"""Passes and updates that repeat run without the dispatch mode, and are recorded as if they had it."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def list_steps(run):
 
 
 def has_note(run):
-    return any("backward pass changed" in note for note in run.summary["notes"])
+    return any("a pass changed" in note for note in run.summary["notes"])
 
 
 def test_reused_steps_equal_counted_steps_also_where_they_differ(tmp_path):
@@ -32,7 +32,22 @@ def test_reused_steps_equal_counted_steps_also_where_they_differ(tmp_path):
     assert reused.steps.train_loss.tolist() == counted.steps.train_loss.tolist()
     assert reused.summary["caveats"] == counted.summary["caveats"]
     assert [step for step in range(STEPS) if reused.steps.modes[step]] == [0, 1, 2, 12, 14, RECOUNTED_STEP]
+    assert [step for step in range(STEPS) if reused.steps.forward_modes[step]] == [0, 1, 2, 12, 14, RECOUNTED_STEP]
     assert not has_note(reused)
+
+
+@pytest.mark.parametrize("dependency", ["read", "select"])
+def test_forward_pass_that_depends_on_values_is_always_counted(tmp_path, dependency):
+    run = launch(tmp_path, dependency)
+    assert run.steps.forward_modes.all()
+    assert not has_note(run)
+
+
+def test_further_differentiable_operator_in_a_forward_pass_is_named_in_its_step(tmp_path):
+    run = launch(tmp_path, "activation")
+    assert has_note(run)
+    assert not run.steps.forward_modes[ODD_STEP - 1]
+    assert run.steps.forward_modes[ODD_STEP:].all()
 
 
 def test_communication_hook_is_counted_in_every_step(tmp_path):

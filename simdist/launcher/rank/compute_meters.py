@@ -65,11 +65,13 @@ class ComputeMeter(ABC):
         """Return the context in which to run an optimizer's step, apart from its closure."""
         return nullcontext()
 
-    def reuse_counts(self, subject: Hashable) -> AbstractContextManager[object]:
-        """Return the context for work that ``subject`` and the step's earlier computation determine.
+    @property
+    def can_reuse(self) -> bool:
+        """Whether :meth:`reuse_counts` has an effect at this point."""
+        return False
 
-        The block must end with a call of :meth:`take`.
-        """
+    def reuse_counts(self, subject: Hashable, may_branch: bool = False) -> AbstractContextManager[object]:
+        """Return the context for work that repeats; see :meth:`TrafficReuse.cover`."""
         return nullcontext()
 
     def end_step(self, is_new: bool) -> tuple[Caveat, ...]:
@@ -124,7 +126,7 @@ class FlopMeter(ComputeMeter):
         self._regions = regions
         self._needs_mode = needs_mode
         self._counter = OperatorCounter(regions)
-        self._reuse = TrafficReuse(self._counter.traffic)
+        self._reuse = TrafficReuse(self._counter)
         self._has_updated = False
 
     def start(self, on_read: Callable[[], None]) -> None:
@@ -195,8 +197,12 @@ class FlopMeter(ComputeMeter):
         finally:
             self._counter.is_updating = False
 
-    def reuse_counts(self, subject: Hashable) -> AbstractContextManager[object]:
-        return nullcontext() if self._needs_mode() else self._reuse.cover(subject)
+    @property
+    def can_reuse(self) -> bool:
+        return self._reuse.is_available and not self._needs_mode()
+
+    def reuse_counts(self, subject: Hashable, may_branch: bool = False) -> AbstractContextManager[object]:
+        return self._reuse.cover(subject, may_branch) if self.can_reuse else nullcontext()
 
     def end_step(self, is_new: bool) -> tuple[Caveat, ...]:
         caveats = self._counter.caveats.describe() if is_new else ()
@@ -208,7 +214,7 @@ class FlopMeter(ComputeMeter):
         notes = []
         if self._reuse.has_missed:
             notes.append(
-                f"a backward pass changed although its forward pass did not, so up to {RECOUNT_INTERVAL} steps have "
+                f"a pass changed although the shapes of its inputs did not, so up to {RECOUNT_INTERVAL} steps have "
                 "the elementwise traffic of earlier ones; later steps were counted in full"
             )
         if names := ", ".join(sorted(self._counter.unknown)):

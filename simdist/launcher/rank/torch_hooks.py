@@ -6,7 +6,7 @@ The private functions that are replaced or called here are those of the torch ve
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 import torch
@@ -18,9 +18,11 @@ from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 from torch.nn.parallel import DistributedDataParallel
 
 from simdist.launcher.rank import streams
+from simdist.launcher.rank.call_signature import NotRepeatableError, Signature
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_patches import rewrite_arguments
 from simdist.launcher.rank.futures import FutureTracker
+from simdist.launcher.rank.operator_counter import is_traffic_counted
 from simdist.launcher.rank.process_group import RecordingGroup
 from simdist.launcher.rank.store import replace_stores
 from simdist.launcher.rank.sync_batch_norm import allow_sync_batch_norm
@@ -36,6 +38,7 @@ def install_hooks(context: RankContext) -> list[str]:
     FutureTracker(context).install()
     streams.attach_recorder(context.recorder)
     vars(torch.cpu).update(streams.REPLACEMENTS, synchronize=context.synchronize)
+    _watch_forward(context)
     _watch_backward(context)
     allow_sync_batch_norm()
     _watch_ddp_hooks(context)
@@ -93,6 +96,25 @@ def _reject_real_backends(context: RankContext) -> None:
     reject(rpc, "init_rpc", "started torch.distributed.rpc", "collectives, or send and recv")
 
 
+def _watch_forward(context: RankContext) -> None:
+    """Let the meter reuse the counts of an outermost module's training passes on inputs of equal shapes."""
+    modules: Any = torch.nn.Module
+    call = modules.__call__
+    meter = context.meter
+
+    def call_module(module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        reuse: AbstractContextManager[object] = nullcontext()
+        if meter.can_reuse and meter.purpose == "forward" and torch.is_grad_enabled() and is_traffic_counted():
+            with suppress(NotRepeatableError):
+                signature = Signature()
+                signature.add([id(module), module.training, torch.is_autocast_enabled("cpu"), args, kwargs])
+                reuse = meter.reuse_counts(tuple(signature.items), may_branch=True)
+        with reuse:
+            return call(module, *args, **kwargs)
+
+    modules.__call__ = call_module
+
+
 def _watch_backward(context: RankContext) -> None:
     autograd: Any = torch.autograd
     run_backward, meter, recorder = autograd._engine_run_backward, context.meter, context.recorder
@@ -103,9 +125,7 @@ def _watch_backward(context: RankContext) -> None:
         try:
             # A communication hook can change its work in any step, as PowerSGD does after its warm-up.
             with nullcontext() if context.has_comm_hook else meter.reuse_counts("backward"):
-                gradients = run_backward(*args, **kwargs)
-                recorder.flush()
-            return gradients
+                return run_backward(*args, **kwargs)
         finally:
             recorder.flush()
             meter.purpose = outer

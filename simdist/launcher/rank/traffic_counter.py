@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -38,6 +40,9 @@ class Traffic:
     copied_bytes: int = 0
     score_bytes: int = 0
 
+    def __add__(self, other: Traffic) -> Traffic:
+        return Traffic(*map(operator.add, vars(self).values(), vars(other).values()))
+
 
 class TrafficCounter:
     """Sums the traffic of one thread.
@@ -51,6 +56,8 @@ class TrafficCounter:
         self._regions = regions
         self._caveats = caveats
         self._totals = Traffic()
+        #: The number of calls so far whose tensor values reached Python or decided a shape, as in ``nonzero``.
+        self.value_reads = 0
         self._hidden = NodeRanges()
         #: For the compiled kernel so far: by storage and offset, the bytes to write, which are 0 for an input.
         self._fused = WeakKeyDictionary[UntypedStorage, dict[Any, int]]()
@@ -68,6 +75,7 @@ class TrafficCounter:
 
     def add(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], out: Any, has_places: bool) -> None:
         """Count a call. Unless tensors have places, it runs on the device."""
+        self.value_reads += _reads_values(op)
         if (access := describe_access(op)) is None or self.is_hidden:
             return
         read, written = list_operands(access, args, kwargs, out)
@@ -125,6 +133,11 @@ class TrafficCounter:
             self._totals.other_bytes += sum(sum(sizes.values()) for sizes in self._fused.values())
             self._totals.kernels += 1
             self._fused.clear()
+
+
+@cache
+def _reads_values(op: Any) -> bool:
+    return torch.Tag.data_dependent_output in op.tags or torch.Tag.dynamic_output_shape in op.tags
 
 
 def _is_in_pass(inputs: Sequence[Tensor]) -> bool:

@@ -11,6 +11,7 @@ import simdist
 STEPS = 28
 ODD_STEP = 10
 step = 0
+modes_in_forward = []
 modes_in_backward = []
 
 
@@ -29,6 +30,16 @@ class Probe(torch.autograd.Function):
         return gradient
 
 
+class Gate(nn.Module):
+    def forward(self, x):
+        modes_in_forward.append(torch._C._len_torch_dispatch_stack())
+        if "read" in sys.argv and torch.tensor(step) == ODD_STEP:
+            x.detach().abs()
+        if "select" in sys.argv:
+            x.detach().flatten()[torch.arange(x.numel()) < (step == ODD_STEP)].abs()
+        return x.cos() if "activation" in sys.argv and step == ODD_STEP else x
+
+
 def send_late_half(state, bucket):
     if step >= ODD_STEP:
         bucket.buffer().half()
@@ -38,7 +49,7 @@ def send_late_half(state, bucket):
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    layers = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1), nn.LayerNorm(8), nn.Linear(8, 8))
+    layers = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1), nn.LayerNorm(8), Gate(), nn.Linear(8, 8))
     model = nn.parallel.DistributedDataParallel(layers)
     if "hook" in sys.argv:
         model.register_comm_hook(None, send_late_half)
@@ -47,7 +58,7 @@ if __name__ == "__main__":
         torch.utils._python_dispatch.BaseTorchDispatchMode().__enter__()
     for step in range(STEPS):
         for _ in range(2):
-            y = model(torch.ones(2, 6 if step == ODD_STEP + 2 else 4, 8))
+            y = model(input=torch.ones(2, 6 if step == ODD_STEP + 2 else 4, 8))
             y = (y @ y.mT).softmax(-1) @ y
             loss = Probe.apply(y.sin() if step == ODD_STEP + 4 else y).sum()
             loss.backward()
@@ -55,4 +66,4 @@ if __name__ == "__main__":
             layers[0].weight.grad = None
         optimizer.step()
         optimizer.zero_grad()
-        simdist.log(loss=loss, modes=modes_in_backward[-1])
+        simdist.log(loss=loss, modes=modes_in_backward[-1], forward_modes=modes_in_forward[-1])
