@@ -35,7 +35,7 @@ from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.group_durations import time_groups
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
-from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
+from simdist.timing.graph.task_durations import TimedGraph, time_tasks
 from simdist.timing.graph.tasks import GraphTask, StepGraph, count_collectives
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError, is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
@@ -186,7 +186,7 @@ class StepSimulator:
         self._shared = shared or SharedResults()
         self._is_shared = shared is not None
         self._contention = ContentionModel(network, self.planner, compute)
-        self._prepared: dict[StepOps, _PreparedStep] = {}
+        self._prepared: dict[StepGraph, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
         self._timings: dict[tuple[object, ...], StepTiming] = {}
         self._cached_elements = 0
@@ -263,19 +263,23 @@ class StepSimulator:
     def _look_up(self, step: StepOps) -> _PreparedStep:
         # Hashing a step is expensive, and consecutive steps are usually the same object.
         if self._last is None or self._last[0] is not step:
-            prepared = self._prepared.get(step)
-            if prepared is None:
-                prepared = self._prepare(step)
-                if step in self._shared.graphs:
-                    self._prepared[step] = prepared
-            self._last = step, prepared
+            self._last = step, self._prepare(step)
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        # A step whose payloads differ between process groups seldom recurs within a run, so its graph is cached only if
-        # simulators of other networks will reuse it.
-        is_kept = self._is_shared or not has_unequal_groups(step)
-        graph = build_graph(step, self._overlap, self._shared.graphs if is_kept else {})
+        graph = self._shared.graphs.get(step)
+        if graph is None:
+            graph = self._overlap.graph(step)
+            # A step whose payloads differ between process groups seldom recurs within a run, so it is cached only if
+            # simulators of other networks will reuse it.
+            if has_unequal_groups(step) and not self._is_shared:
+                return self._time_graph(step, graph)
+            self._shared.graphs[step] = graph
+        if graph not in self._prepared:
+            self._prepared[graph] = self._time_graph(step, graph)
+        return self._prepared[graph]
+
+    def _time_graph(self, step: StepOps, graph: StepGraph) -> _PreparedStep:
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
         return _PreparedStep(time_groups(costs, self.planner.groups, self._compute, self._contention), self.planner)
 
