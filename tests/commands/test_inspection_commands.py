@@ -20,7 +20,7 @@ __all__ = ["call"]  # a fixture
 #: lines of a help text, and columns; so it stands in a window without scrolling
 SCREEN = (32, 80)
 #: commands with too many options for that many lines
-GROUPED = ("launch", "plan")
+GROUPED = ("launch", "plan", "report")
 GROUP: Any = get_command(app)
 SMALL = "name: small\nsteps: 6\nworkload: teacher\noptimizer: {name: adamw, lr: 0.01}\nmesh: {shards: 2}\n"
 

@@ -202,14 +202,23 @@ def plan(
         )
 
 
-@app.command(epilog=example("simdist report runs/first runs/second"))
+class _ReportCommand(GroupedCommand):
+    groups: ClassVar = {
+        "Comparison": "--target --group-by --retime --set",
+        "Cluster": "--sites --gpus-per-site --site --cluster --link",
+        "At real size (with --model)": "--model --tokens --network --measured --measured-on --trust",
+        "Output": "--out --table --latex --csv --figure --figure-width --verbose --json",
+    }
+
+
+@app.command(cls=_ReportCommand, epilog=example("simdist report runs/first runs/second"))
 @handle_output
 def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
     out: OUT = None,
     changes: SET = None,
     sites: SITES = None,
-    gpus_per_site: GPUS_PER_SITE = None,
+    gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs per site.")] = None,
     site: SITE = None,
     cluster: CLUSTER = None,
     link: LINK = None,
@@ -237,18 +246,20 @@ def report(
         str | None, typer.Option("--figure", metavar="NAME,...", help="Write only these figures.")
     ] = None,
     model: Annotated[
-        str | None, typer.Option("--model", metavar="NAME", help="Report at real size; also --tokens N and --trust.")
+        str | None, typer.Option("--model", metavar="NAME", help="Plan the methods on this model, as plan does.")
     ] = None,
-    tokens: Annotated[str | None, typer.Option("--tokens", hidden=True)] = None,
-    network: Annotated[Path | None, typer.Option("--network", hidden=True)] = None,
-    measured: Annotated[str | None, typer.Option("--measured", hidden=True)] = None,
-    measured_on: Annotated[list[str] | None, typer.Option("--measured-on", hidden=True)] = None,
-    trust: Annotated[bool, typer.Option("--trust", hidden=True)] = False,
+    tokens: Annotated[
+        str | None, typer.Option("--tokens", metavar="N", help="The baseline's token budget; 100B by default.")
+    ] = None,
+    network: NETWORK = None,
+    measured: MEASURED = None,
+    measured_on: MEASURED_ON = None,
+    trust: TRUST = False,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    With --model, --set, --network, --measured and --measured-on are as for plan. Without it, --set changes only the
-    bandwidth that each method needs.
+    With --model, --set changes the plans, and --retime, --figure and --verbose do not apply. Without --model or cluster
+    options, --set changes only the bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results
