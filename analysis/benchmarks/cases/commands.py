@@ -83,7 +83,7 @@ def ask_rankings(size: Size) -> tuple[list[Side], list[Question]]:
 
     title = "`plan llama3-8b`, `--compare`, 2 sites of 64 GPUs, 10Gbit/s,10ms"
     first = Side(title, rank("10Gbit/s,10ms", "plan"), "simdist plan with an empty cache", threads=1)
-    again = replace(first, name="The same after a question about another link", says="simdist plan with its recordings")
+    again = replace(first, name=f"{title}, cached from another link", says="simdist plan with its recordings")
     sides = [first, replace(again, argv=rank("10Gbit/s,10ms", "later"), before=rank("1Gbit/s,30ms", "earlier"))]
     headline = Metric(WHOLE.name, lambda sample: sample.get("headline_seconds", sample["wall_seconds"]))
     questions = []

@@ -27,10 +27,11 @@ def case(size: Size) -> Case:
     options = [f"--set={key}={value}" for key, value in common.items()]
     run = side_command("emulated", SCENARIO, "{scratch}", *options, "--set=engine.actors=2", "--set=engine.threads=1")
     says = "simdist run on two single-threaded Ray actors, bf16 on the wire"
+    title = "The demo's Orth-Dion, 2 x 4 workers, `ray`"
     sides = (
         Side(PLAIN, side_command("plain_demo", *options), f"{size.threads} threads, micro-batches of the best size"),
-        Side("The demo's Orth-Dion, 2 x 4 workers, `ray`", run, says, threads=1),
-        Side("The same with inline blocks", (*run, "--set=engine.block=inline"), says, threads=1, once=True),
+        Side(title, run, says, threads=1),
+        Side(f"{title} with inline blocks", (*run, "--set=engine.block=inline"), says, threads=1, once=True),
     )
     return Case(
         name="demo_step",
