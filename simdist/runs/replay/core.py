@@ -1,6 +1,6 @@
 """The entry point of every replay.
 
-Plans and bandwidth searches take these shortcuts, whose modules are listed in docs/architecture.md:
+Plans and bandwidth searches take these shortcuts:
 
 - One block stands for the others in the dry run, if their parameters have the same shapes. A user's compressor runs on
   every block.

@@ -48,7 +48,7 @@ def assess_caveats(summary: Mapping[str, Any], conditions: HasTimingConfig) -> l
 
 
 def estimate_host_seconds(entry: Mapping[str, Any]) -> float:
-    """Return the seconds that the memory traffic of the caveat ``host`` takes on one CPU core."""
+    """Return the seconds that the memory traffic of the script's work on the host takes on one CPU core."""
     rate = devices.get("cpu-core").memory_bytes_per_second
     assert rate is not None
     return math.fsum(work["memory_bytes"] for work in entry["work"]) / rate

@@ -420,7 +420,7 @@ def format_point_error(error: Exception) -> str:
 
 
 def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObserver) -> None:
-    """Warn if a workload's files changed between the folder's runs, and about settings that served no point.
+    """Warn if a workload's files changed between the folder's runs, and about settings that no run used.
 
     Args:
         scenarios: each point's scenario by its folder under ``out``.
