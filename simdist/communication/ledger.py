@@ -95,7 +95,7 @@ class Ledger:
         self.change_mesh(mesh, plans)
 
     def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
-        """Log later steps for a new device mesh, whose collective algorithms ``plans`` selects. Earlier rows stay."""
+        """Switch to ``mesh`` for the steps logged from now on. ``plans`` returns a step's collective algorithms."""
         self.mesh = mesh
         self._plans = plans
         self._first_part = len(self._parts)

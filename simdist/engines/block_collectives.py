@@ -244,7 +244,7 @@ class BlockAllToAll(BlockCollective):
         return result
 
     def decode_slice(self, payload: Payload, source: int, target: int) -> Tensor:
-        """Decode the slice that rank ``source`` encoded for rank ``target``."""
+        """Decode the chunk of its input that rank ``source`` sent to rank ``target`` in this collective."""
         return self.coder.decode(payload, self.slice, self.dtype, GroupRanks([source]), slice_of=target)
 
 

@@ -277,7 +277,7 @@ class LockstepBlock:
         return StepOutcome(step, ops, report, observations)
 
     def save(self, workers: range) -> bytes:
-        """Serialize the training states of this process's ``workers`` (global ranks) after the last completed step.
+        """Return as bytes the training states of this process's ``workers`` (global ranks) after the last step.
 
         Raises ProgramError if a state has a type that a checkpoint cannot hold.
         """

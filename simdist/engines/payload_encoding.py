@@ -90,7 +90,7 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Apply the codec's rounding to an all-reduce's result ``x``, whose first ``lead`` dims index workers."""
+        """Encode and decode an all-reduce's sum ``x``, as sending it back does. Its first ``lead`` dims are workers."""
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
@@ -128,7 +128,7 @@ class RequestCodec:
         )
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Join decoded slices ``[*workers, slices, length]``, with ``lead`` worker dims, into the input's ``shape``."""
+        """Join decoded slices ``[*workers, slices, length]`` (``lead`` worker dims) to their unencoded ``shape``."""
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim = self.request.dim

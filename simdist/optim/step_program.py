@@ -46,7 +46,7 @@ class StepProgram(NamedTuple):
         run_program(self._encode(program), groups, self.factor_dtype)
 
     def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
-        """Return ``grads`` averaged over replicas, except those that the optimizer, like Orth-Dion, reduces itself."""
+        """Return ``grads`` averaged over replicas. Those that the optimizer reduces itself, as in Dion, stay local."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
@@ -99,10 +99,10 @@ class StepProgram(NamedTuple):
 
 
 def read_surprises(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
-    """Return ``{update: whether a condition had its unusual outcome}`` for the optimizer updates in ``programs``.
+    """Return, for each pending parameter update in ``programs``, whether it assumed something that was false.
 
-    Updates assume the usual outcome of data-dependent conditions to avoid GPU syncs. This checks them all in one sync,
-    and omits the updates that have no such condition.
+    To avoid GPU syncs, an update may assume the usual result of a check, such as that a Cholesky factorization has
+    succeeded. This function reads all these checks in one sync, and omits the updates that have none.
     """
     updates = [update for program in programs for update in program.updates if update.surprises]
     if not updates:

@@ -56,9 +56,9 @@ class SpectralOptimizer(Rule, ABC):
     Attributes:
         scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
-            max(m, n)), ``rank_comp`` is sqrt(min(m, n) / rank).
+            max(m, n)), ``rank_comp`` is sqrt(min(m, n) / r) for an update of rank r.
         auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
-            instead, so that an outer optimizer can keep Nesterov momentum for these parameters.
+            instead, for example Nesterov SGD if this is the outer optimizer of DiLoCo.
     """
 
     scale: Scale

@@ -1,9 +1,9 @@
 """Gradient reduction: one flat buffer per FSDP unit, or tensor by tensor with compression or robust aggregation.
 
-As in HSDP, gradients are reduced over shards first and then over replicas. A parameter that the configured method does
-not apply to, or whose optimizer synchronizes the replicas itself, takes the uncompressed path in
-:class:`simdist.parallelism.layout.Layout`. A method that compares full-model gradients receives the gradients of all
-units in one call.
+As in HSDP, gradients are reduced over shards first and then over replicas. A parameter without a compressor or robust
+aggregator, or whose optimizer synchronizes the replicas itself, takes the uncompressed path in
+:class:`simdist.parallelism.layout.Layout`. An aggregator that compares the replicas' whole gradients, such as Krum,
+receives the gradients of all units in one call.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Compressions:
         return {}
 
     def select_for_parameter(self, axis: str, name: str, role: str) -> Aggregation | None:
-        """Return the cached gradient compressor on mesh ``axis`` for parameter ``name`` of kind ``role``, or None."""
+        """Return the compressor on mesh ``axis`` of a parameter with a ``role`` such as ``head``, if it has one."""
         method = self.on(axis)
         if method is None or method.whole:
             return method
@@ -275,7 +275,7 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> Values:
-        """Average gradients over ``axis``, each with its compressor, and store the compressors' states in ``new``."""
+        """Return compressed means over ``axis``. Compressors read their state from ``memories`` and write ``new``."""
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
             groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x

@@ -508,10 +508,10 @@ async def update_stacks(
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:
-    """Return the step's training loss (None if no micro-batch had labels), and by name which parameters got gradients.
+    """Return the step's loss (None without labels), and ``{name: got a gradient}`` for parameters that can go unused.
 
     ``means`` has one tensor per gradient sync, averaged over ranks: the loss or, if parameters can go unused, the
-    vector ``[loss, *one used flag per parameter, number of unlabeled micro-batches]``. Otherwise the dict is empty.
+    vector ``[loss, *one used flag per parameter, number of unlabeled micro-batches]``.
     """
     losses = [x[..., 0] for x in means] if job.told else list(means)
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]

@@ -53,7 +53,7 @@ async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
 
 
 async def sum_squared_norm(job: Job) -> None:
-    """Simulate the all-reduce of the squared gradient norm, of which each tensor-parallel worker holds a part."""
+    """Record the bytes and time of summing the squared gradient norm over the tensor-parallel workers."""
     if job.task.tensor_split is not None:
         await _issue(job, "grad_clip", "norms", [TensorCollective("all_reduce", "total", 1, torch.float32)])
 

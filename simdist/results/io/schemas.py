@@ -68,10 +68,10 @@ class ImportedLosses(FileSchema):
 
 
 class StoredRepetition(FileSchema):
-    """Schema of the ``summary.json`` note that a repeating cycle of training steps is stored only once.
+    """Schema of the ``summary.json`` entry of a run whose files hold the records of a repeating cycle of steps once.
 
     After the first ``after`` steps, a cycle of ``period`` steps occurs ``repeats`` times. ``sampled`` means that the
-    cycle is only a sample of steps that do not repeat exactly.
+    steps do not repeat exactly, so that the repetitions are an extrapolation from the stored cycle.
     """
 
     after: Count

@@ -34,10 +34,10 @@ def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, ro
 
 
 class StreamLoads:
-    """Load that a fully pipelined collective puts on the network links, for process groups that start together.
+    """Seconds per byte of a collective in which all connected rank pairs stream data at once, as in NCCL's ring.
 
     Attributes:
-        alone: seconds for all of a group's connections to send one byte each, if no other group is active; shape
+        alone: seconds for all of a process group's pairs to send one byte each, if no other group is active; shape
             [groups].
         together: like ``alone``, but if all groups are active; shape [groups].
         links: sorted indices of the links that each group uses.

@@ -38,16 +38,16 @@ class GraphTask:
 
     Attributes:
         ops: a single operation; or fused collectives with equal (axis, op, root), whose payloads add up and whose
-            latency is paid once (as in NCCL group calls and DDP buckets); or all encode or all decode operations of the
-            messages that are issued together.
-        places: (i, j) for each operation, which is ``step[i][j]`` in the recorded step; empty for encoding and
-            decoding. Tasks that share a position each run a part of that operation, and ``ops`` holds the parts.
+            latency is paid once (as in NCCL group calls and DDP buckets); or the encoding, or the decoding, of all
+            compressed collectives that run concurrently.
+        places: (i, j) for each operation: it is the j-th in the step's i-th set of concurrent operations. Empty for
+            encoding and decoding. Tasks with equal (i, j) each run a part of that operation, which ``ops`` holds.
         stream: name of the stream; tasks on one stream run sequentially, in graph order.
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
         first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
-        coded: the collectives that an encoding or decoding task serves, if any differs between process groups.
+        coded: for an encoding or decoding task, its collectives if their sizes differ by process group; else empty.
         collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
         is_diagnostic: whether the collective only gathers diagnostics, which synchronizes workers but costs no bytes or
             time.
