@@ -79,7 +79,7 @@ class StateViews:
         return {key: x for key, x in entry.items() if str(key).partition("@")[0] not in self.shapes}
 
     def is_edited(self, state: State) -> bool:
-        """Return whether user code has changed entries or step counts of the optimizer ``state`` since the last step."""
+        """Return whether user code changed entries or step counts of the optimizer ``state`` since its last step."""
         for param, published in self._published.items():
             entry = state.get(param)
             if not isinstance(entry, dict) or entry.keys() != published.keys():
