@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.compare import target_stops
+from simdist.results.figures.comparison import draw_all
 from simdist.results.reporting import html_report as reports
 from simdist.runs.retime import required_bandwidth
 from tests.engines.test_checkpoint_state import scenario
@@ -29,6 +31,12 @@ HEARING = (
 )
 
 Call = Callable[..., tuple[int, str, str]]
+
+
+def keep_figures(monkeypatch: pytest.MonkeyPatch, pattern: str) -> None:
+    """Let reports write only the figures whose names match, and offer few targets."""
+    monkeypatch.setattr(reports, "draw_all", lambda *args: [x for x in draw_all(*args) if fnmatch(x.name, pattern)])
+    monkeypatch.setattr(target_stops, "MAX_GRID_STOPS", 2)
 
 
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:

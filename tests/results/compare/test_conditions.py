@@ -16,6 +16,7 @@ from simdist.results.figures import comparison as figures
 from simdist.results.reporting import html_report
 from simdist.studies.comparison import build_comparison
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
+from tests.runs.resumed_runs import report_quickly
 
 DATAFLOW = {"overlap.policy": "dataflow"}
 #: The settings of the two sides, and the condition that must be named; None if retiming removes the advantage.
@@ -42,6 +43,7 @@ def collect_outputs(folder, capsys, monkeypatch):
         drawn.extend(figures.draw_selected(comparison, ["loss_vs_steps"], None))
         return []
 
+    report_quickly(monkeypatch)
     monkeypatch.setattr(html_report, "draw_all", draw_one_figure)
     capsys.readouterr()
     data = report_command([folder], None, csv=folder / "csv")

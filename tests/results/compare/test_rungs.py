@@ -14,6 +14,7 @@ from simdist.results.compare.rungs import SIZE, Rung, list_series
 from simdist.results.figures.ladder import draw_ladder
 from simdist.results.reporting.html_report import build_report_data, write_report
 from simdist.studies.comparison import build_comparison
+from tests.runs.resumed_runs import keep_figures
 
 #: The speed at which each method's loss falls, by width. The order of the methods changes.
 RATES = {16: {"AdamW": 0.02, "Dion": 0.04}, 8: {"AdamW": 0.04, "Dion": 0.02}}
@@ -149,7 +150,8 @@ def test_pages_of_rungs_are_not_written_through_a_symlink(write_sizes, tmp_path,
 
 
 @pytest.mark.slow
-def test_the_page_concludes_every_rung_and_links_to_the_smaller_ones(write_sizes, tmp_path):
+def test_the_page_concludes_every_rung_and_links_to_the_smaller_ones(write_sizes, tmp_path, monkeypatch):
+    keep_figures(monkeypatch, "multiplier_vs_rungs")
     write_sizes()
     page = write_report(build_comparison([tmp_path]), tmp_path).read_text()
     assert 'href="rungs/width-8/report.html"' in page

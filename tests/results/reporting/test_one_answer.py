@@ -20,6 +20,7 @@ from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import NO_SITES
 from simdist.units import parse_rate
 from tests.results.reporting.planned_runs import OPTIMIZERS, plan_run, retime_to_target
+from tests.runs.resumed_runs import keep_figures, report_quickly
 
 RATES = [1e6, 1e8, 1e10]
 REQUESTS = [
@@ -100,6 +101,7 @@ def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch)
         drawn.update({one.name: one for one in figures.draw_selected(comparison, ["time_vs_bandwidth"], None)})
         return [*drawn.values()]
 
+    report_quickly(monkeypatch)
     monkeypatch.setattr(html_report, "draw_all", draw_main_figures)
     prepare_report_runs([folder], folder, NO_SITES, {}, grid, print)
     capsys.readouterr()
@@ -165,7 +167,8 @@ def read_latex(paths, grid, capsys):
 
 
 @pytest.mark.slow
-def test_a_report_leaves_no_figure_of_an_earlier_target(write_run, tmp_path):
+def test_a_report_leaves_no_figure_of_an_earlier_target(write_run, tmp_path, monkeypatch):
+    keep_figures(monkeypatch, "*_vs_bandwidth")
     write_run("a", retimed=RATES)
     write_run("b", optimizer="dion", floor=1.3, sent=1e5, retimed=RATES)
     report_command([tmp_path], None)

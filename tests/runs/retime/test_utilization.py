@@ -37,6 +37,7 @@ from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load, override
 from simdist.timing.compute.useful_work import useful_seconds
+from tests.runs.resumed_runs import keep_figures
 
 SLOW = pytest.mark.slow
 STAR: dict[str, Any] = {"topology": "star", "bandwidth": "1Mbit/s", "latency": 0}
@@ -385,7 +386,10 @@ def test_unreachable_target_adds_a_table_note() -> None:
 
 
 @pytest.mark.slow
-def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_report_prints_draws_and_saves_the_tables(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keep_figures(monkeypatch, "computing_vs_bandwidth")
     trained(tmp_path / "sweep" / "run")
     irregular = {"schedule": "async_server", "mesh": {"replicas": 3}, "optimizer": {"name": "sgd", "lr": 0.01}}
     trained(tmp_path / "sweep" / "irregular", **irregular)
