@@ -236,6 +236,7 @@ def test_rerun_repeats_the_stored_results(cli, kind):
         assert list(new.steps[column]) == pytest.approx(list(stored.steps[column]), rel=1e-5)
 
 
+@pytest.mark.usefixtures("warm_host")
 @pytest.mark.slow
 @since_sixth_release
 def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
@@ -249,6 +250,7 @@ def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", RELEASES[2:5])
 @pytest.mark.limit(1)
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):

@@ -6,7 +6,7 @@ import simdist
 from tests.launcher.scripts import frameworks
 from tests.launcher.test_scripts import sum_bytes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_host")]
 
 #: The variables that docs/launch_reference.md gives in place of accelerate's configuration file.
 FSDP = {"ACCELERATE_USE_FSDP": "true", "FSDP_VERSION": "2", "ACCELERATE_MIXED_PRECISION": "bf16"}

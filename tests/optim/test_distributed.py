@@ -14,11 +14,11 @@ from tests.optim.cases import PARAMETERS, RULE_RUNS, RULES, SETTINGS, STEPS, Net
 from tests.optim.torchrun import run_torchrun
 from tests.optimizers import harness
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_host")]
 
 
 @pytest.fixture(scope="module")
-def launched(tmp_path_factory):
+def launched(tmp_path_factory, warm_host):
     folder = tmp_path_factory.mktemp("ranks")
     # Counting FLOPs slows down every operation, and these tests ignore time.
     script, settings = Path(__file__).with_name("rank_checks.py"), {"launch.compute": "measured"}

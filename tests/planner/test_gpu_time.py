@@ -150,6 +150,7 @@ def test_at_the_crossover_the_best_method_equals_one_site():
     assert ranking.to_dict()["tied"][0] == ranking.methods[0].candidate.label
 
 
+@pytest.mark.usefixtures("warm_host")
 @pytest.mark.slow
 def test_a_launch_stores_the_scale_of_its_measured_step(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
