@@ -250,6 +250,11 @@ def tree_of(file: str) -> ast.Module:
 
 
 @cache
+def nodes_of(file: str) -> tuple[ast.AST, ...]:
+    return tuple(ast.walk(tree_of(file)))
+
+
+@cache
 def imports_of(file: str) -> tuple[Import, ...]:
     def walk(node: ast.AST, typing_only: bool, late: bool) -> Iterator[Import]:
         if isinstance(node, ast.Import):
@@ -263,7 +268,7 @@ def imports_of(file: str) -> tuple[Import, ...]:
         guarded = isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
         for field, value in ast.iter_fields(node):
             for child in value if isinstance(value, list) else [value]:
-                if isinstance(child, ast.AST):
+                if isinstance(child, ast.AST) and not isinstance(child, ast.expr):  # no expression holds an import
                     yield from walk(child, typing_only or (guarded and field == "body"), late)
 
     return tuple(walk(tree_of(file), False, False))
@@ -343,11 +348,11 @@ def test_private_members_stay_in_their_package() -> None:
     owners: dict[str, set[str]] = {}
     uses = []
     for file in FILES:
-        for node in ast.walk(tree_of(file)):
+        for node in nodes_of(file):
             is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
             name = node.name if is_function else getattr(getattr(node, "target", None), "id", None)
             if isinstance(node, ast.Attribute):
-                if ast.unparse(node.value) not in ("self", "cls"):
+                if getattr(node.value, "id", None) not in ("self", "cls"):
                     uses.append((node.attr, file, node.lineno))
                 elif isinstance(node.ctx, ast.Store):
                     name = node.attr
@@ -463,13 +468,13 @@ def test_one_file_suspends() -> None:
                 wrong.append(f"{file}:{found.line}: ask through the mesh or the worker")
             if within(found.module, {"asyncio", "trio", "anyio"}):
                 wrong.append(f"{file}:{found.line}: {found.module} is another event loop")
-        for node in ast.walk(tree_of(file)):
+        for node in nodes_of(file):
             line = f"{file}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.AsyncFunctionDef) and any(isinstance(x, ast.Yield) for x in ast.walk(node)):
                 wrong.append(f"{line}: asynchronous generator")
             if isinstance(node, (ast.AsyncFor, ast.AsyncWith)):
                 wrong.append(f"{line}: only await suspends")
-            coroutine = isinstance(node, ast.Attribute) and ast.unparse(node) == "types.coroutine"
+            coroutine = getattr(node, "attr", None) == "coroutine" and ast.unparse(node) == "types.coroutine"
             awaitable = isinstance(node, ast.FunctionDef) and node.name == "__await__"
             if (coroutine or awaitable) and file != SUSPENDS:
                 wrong.append(f"{line}: only {SUSPENDS} suspends")
@@ -494,7 +499,7 @@ def test_timing_code_avoids_platform_dependent_rounding() -> None:
         f"{file}:{node.lineno}: {ast.unparse(node)}: not the same bits on every processor"
         for file in FILES
         if matches(file, TIMING_FILES)
-        for node in ast.walk(tree_of(file))
+        for node in nodes_of(file)
         if isinstance(node, ast.Attribute) and UNPORTABLE_FUNCTIONS.fullmatch(ast.unparse(node))
     ]
     assert not wrong, "\n".join(wrong)
@@ -507,7 +512,7 @@ def test_kernels_take_leading_worker_axes() -> None:
         f"{file}:{node.lineno}: .{node.attr}: {instead[node.attr]}"
         for file in FILES
         if get_package(file) in ("optimizers", "linalg")
-        for node in ast.walk(tree_of(file))
+        for node in nodes_of(file)
         if isinstance(node, ast.Attribute) and node.attr in instead
     ]
     assert not wrong, "\n".join(wrong)

@@ -53,6 +53,7 @@ SMALLER: dict[str, list[str]] = {
     "low_communication_study": SMALL_GPT,
     "federated_uplink": ["schedule.every=2"],
     "fine_tuning": ["workload.context=16", "workload.batch=1"],
+    "optimizers_study": [*SMALL_GPT, "workload.validation_batches=2"],
     "orth_dion_ranks": [*SMALL_GPT, "workload.tokenizer=null"],
     # one worker alone would send nothing
     "orth_dion_verdict": [*SMALL_GPT, "mesh.shards=2"],
@@ -60,6 +61,8 @@ SMALLER: dict[str, list[str]] = {
     "quickstart": [*SMALL_GPT, "optimizer.rank=4"],
     "slow_worker": SMALL_GPT,
     "token_budget_study": [*SMALL_GPT, "workload.validation_batches=2"],
+    "topology_matters": [*SMALL_GPT, "optimizer.rank=4"],
+    "wan_regions": SMALL_GPT,
 }
 
 #: their libraries take seconds to load

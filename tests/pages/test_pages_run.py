@@ -27,6 +27,16 @@ pytestmark = pytest.mark.slow
 GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and block.page.startswith("docs/")})
 #: its blocks are independent, and have their own test
 PLANNING = "docs/plan.md"
+#: Options for commands that two steps in the scenario files do not shorten enough. The demo reads the package's file.
+SHORTER = {
+    "simdist demo": [
+        "--set=steps=2",
+        "--set=workload.validation_batches=1",
+        "--set=workload.depth=1",
+        "--engine=stacked",
+    ],
+    "simdist study": ["--set=seeds=[0]", "--set=tuning.trials=3", "--set=base.workload.validation_batches=1"],
+}
 #: bytes and simulated seconds, the same on every processor; losses, and what follows from them, have no unit or a blank
 _EXACT = re.compile(r"\b[\d.]+(?:[kMGT]?B|[mun]?s)\b")
 
@@ -42,15 +52,7 @@ def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
     def run(block: Block) -> str:
         printed = ""
         for words in commands(block):
-            if words[:2] == ["simdist", "demo"]:  # it reads the package's scenario, which is not shortened
-                words.extend(
-                    [
-                        "--set=steps=2",
-                        "--set=workload.validation_batches=1",
-                        "--set=workload.depth=1",
-                        "--engine=stacked",
-                    ]
-                )
+            words.extend(SHORTER.get(" ".join(words[:2]), ()))
             if reason(words) is None:
                 status, answer, errors = {"simdist": call, "python": python}[words[0]](*words[1:])
                 assert status == 0, f"{block}: {' '.join(words)}: {errors}"
