@@ -179,13 +179,11 @@ def inline_summary(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return summary_of(scenario({"name": "inline"}, **ORTH_DION), tmp_path_factory.mktemp("inline") / "run")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "engine",
     [
         {"actors": 1},
-        pytest.param({"actors": 2}, marks=pytest.mark.slow),
-        {"actors": 3},
+        pytest.param({"actors": 3}, marks=pytest.mark.exhaustive),
         pytest.param({"workers_per_actor": 1}, marks=pytest.mark.slow),
     ],
     ids=str,
