@@ -141,6 +141,7 @@ def test_scenario_is_runnable_as_a_script(file: Path) -> None:
     assert last.startswith("if __name__ == '__main__':\n    simdist.main(")
 
 
+@pytest.mark.exhaustive  # the test of `simdist demo` runs the same sweep
 @pytest.mark.slow
 def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     file = HERE / "bandwidth_vs_convergence.py"
@@ -180,7 +181,7 @@ def test_saved_scenario_reproduces_the_run_in_another_process(tmp_path: Path) ->
     assert str(file) in saved[0]
 
 
-@pytest.mark.limit(3)
+@pytest.mark.limit(1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 @each_custom

@@ -75,6 +75,7 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
 
 @pytest.mark.cover(1)
 @pytest.mark.sample(3)
+@pytest.mark.limit(13)
 @pytest.mark.parametrize(("key", "axis"), [(key, axis) for key, axis in PLACES if CATALOGUE[key].telescopes])
 def test_sent_plus_residual_equals_the_gradient_sum(key: str, axis: str) -> None:
     """Sum of means + mean of memories = sum of mean gradients; EF21 instead: g is the mean of all g_i."""
@@ -145,7 +146,7 @@ def test_demo_sends_gradients_in_units_of_the_learning_rate() -> None:
 NOISY = ("int8", "qsdp(bucket=8)", "natural")
 
 
-@pytest.mark.limit(26)
+@pytest.mark.limit(16)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("key", "axis"), [(key, axis) for key, axis in PLACES if getattr(CATALOGUE[key].method, "codec", "") not in NOISY]
@@ -166,7 +167,7 @@ def test_identical_gradients_give_a_mean_independent_of_worker_count(key: str, a
             torch.testing.assert_close(other[name], few.means[2][0][name], rtol=0, atol=stated.tolerance)
 
 
-@pytest.mark.limit(29)
+@pytest.mark.limit(16)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_zero_gradients_give_a_zero_mean_or_the_tie_value(key: str, axis: str) -> None:
@@ -262,7 +263,7 @@ def test_restored_state_gives_bitwise_equal_means(key: str, engine: str) -> None
 
 
 @pytest.mark.sample(2)
-@pytest.mark.limit(32)
+@pytest.mark.limit(16)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_gradients_and_state_are_not_modified_in_place(key: str, engine: str) -> None:
@@ -278,6 +279,7 @@ def usual_means(key: str, axis: str) -> list[dict[str, Tensor]]:
 
 @pytest.mark.cover(1)
 @pytest.mark.sample(7)
+@pytest.mark.limit(20)
 @pytest.mark.parametrize("scale", [1e20, 1e-20])
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_extreme_gradient_scales_give_finite_scaled_means(key: str, axis: str, scale: float) -> None:

@@ -173,6 +173,7 @@ def test_parameters_synced_by_the_optimizer_are_not_compressed(key: str) -> None
 
 
 @pytest.mark.sample(2)
+@pytest.mark.limit(4)
 @pytest.mark.parametrize("key", METHODS)
 def test_compression_on_an_axis_of_size_one_is_a_no_op(key: str) -> None:
     """So one scenario serves for any mesh."""
@@ -193,6 +194,7 @@ def test_powersgd_with_oversized_rank_equals_uncompressed() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.limit(4)
 @pytest.mark.parametrize("key", METHODS)
 def test_training_reduces_validation_loss(key: str) -> None:
     signs = key == "majority_vote"

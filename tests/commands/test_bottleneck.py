@@ -58,6 +58,7 @@ def drop_traffic(bottleneck):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["diloco", "gossip"])
 @pytest.mark.parametrize(
     "changes",
     [

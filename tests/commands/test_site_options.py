@@ -62,6 +62,7 @@ def list_times(folder):
 
 
 @pytest.mark.sample(1)
+@pytest.mark.exhaustive(keep=["^--site", "^--cluster"])
 @pytest.mark.parametrize(("options", "keywords"), OPTIONS)
 def test_every_command_gives_the_same_times(command, options, keywords):
     expected = simdist.run(BASE, "expected", **keywords, retime=RATES, progress=False)

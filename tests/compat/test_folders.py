@@ -38,6 +38,9 @@ CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for relea
 CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 3]}
 CORRECTED_DEFAULTS["916efbae"] = {}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
+#: Other tests open these kinds for every release, so CI reports on them for fewer.
+REPORTED_FOR = dict.fromkeys(SCHEDULE_RUNS, ("57853e25",))
+REPORTED_FOR |= {"study": ("2592e72", "916efbae"), "sweep": ("b096ffa", "02774dd4", "916efbae"), "ranks": ("916efbae",)}
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
@@ -75,8 +78,13 @@ def snapshot(folder, pattern="*"):
     return {file: file.read_bytes() for file in Path(folder).rglob(pattern) if file.is_file()}
 
 
-@pytest.mark.sample(2)
-@pytest.mark.parametrize(("release", "kind"), FOLDERS)
+def mark_folder(release, kind):
+    is_quick = (release, kind) in (("b096ffa", "events"), ("02774dd4", "sweep"))
+    marks = [] if release in REPORTED_FOR.get(kind, REVISIONS) else [pytest.mark.exhaustive]
+    return pytest.param(release, kind, marks=marks if is_quick else [*marks, pytest.mark.slow])
+
+
+@pytest.mark.parametrize(("release", "kind"), [mark_folder(*folder) for folder in FOLDERS])
 def test_load_retime_and_report(cli, release, kind):
     loaded = simdist.load(kind)
     for run in [loaded] if isinstance(loaded, simdist.Run) else loaded:
@@ -171,6 +179,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 
 @pytest.mark.sample(1)
 @each_release
+@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|916efbae)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
@@ -192,6 +201,7 @@ def test_new_key_with_another_value_is_a_difference(cli, call, release):
 
 @pytest.mark.sample(1)
 @each_release
+@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "916efbae"])
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_warns_if_losses_change(cli, release, source):
     shutil.copy("run/scenario.yaml", "copy.yaml")
@@ -206,6 +216,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
 
 @pytest.mark.slow
 @each_release
+@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "916efbae"])
 @pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
 def test_repeat_and_extend_sweep(cli, release, source):
     before = snapshot("sweep", "seed=*/*")

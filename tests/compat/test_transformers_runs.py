@@ -60,6 +60,7 @@ def test_resume_keeps_the_former_model(case, tmp_path):
     torch.testing.assert_close(simdist.load(swept).parameters, simdist.load(resumed).parameters, rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "916efbae"])
 @pytest.mark.parametrize("case", FOLDER_RUNS)
 def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     run = copy_run(case, tmp_path)
@@ -118,6 +119,7 @@ class TestStoredConfiguration:
         file = tmp_path / MODELS / "first/config.json"
         file.write_text(json.dumps(read_json(file) | changes))
 
+    @pytest.mark.exhaustive(keep=["hidden_act", "None"])
     @pytest.mark.parametrize("changes", [{"hidden_act": "relu"}, {"num_hidden_layers": 2}, None], ids=str)
     def test_run_outlives_its_model_folder(self, stopped, changes, tmp_path):
         whole = simdist.run(simdist.Scenario.from_dict(self.scenario), "whole", progress=False)

@@ -35,6 +35,7 @@ def count_step_transfers(changes, name, width, depth):
     return stand_in.Transfers(*(torch.tensor(after) - torch.tensor(before)).tolist())
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("method", METHODS)
 def test_transfers_do_not_grow_with_the_model(needs_stand_in, on_device, method, engine):

@@ -78,6 +78,7 @@ def test_every_codec_goes_on_with_the_same_noise(codec: str) -> None:
 
 
 @pytest.mark.sample(2)
+@pytest.mark.limit(20)
 @pytest.mark.parametrize("method", list(COMPRESSIONS))
 def test_every_compression_goes_on_with_its_memory(method: str) -> None:
     resumes_to_the_same_bits(scenario(compression={"replicas": COMPRESSIONS[method].method}))

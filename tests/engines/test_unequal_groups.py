@@ -103,9 +103,9 @@ def test_paced_workers_leave_lockstep():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["rows-3"])
 @pytest.mark.parametrize("actors", [3, 4])
 @pytest.mark.parametrize("settings", [ROWS, {**THRESHOLD, "mesh.replicas": 3}], ids=["rows", "threshold"])
-@pytest.mark.cover(1)
 def test_ray_equals_inline(settings, actors, train, warm_actors):
     assert_same_run(train({**settings, "engine.name": "ray", "engine.actors": actors}), train(settings))
 

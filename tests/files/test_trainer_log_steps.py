@@ -30,6 +30,7 @@ def assert_true_curve(curve, run):
 
 
 @pytest.mark.sample(2)
+@pytest.mark.limit(8)
 @pytest.mark.parametrize("style", ["header", "buffered"])
 @pytest.mark.parametrize("first_seed", range(0, 200, 20))
 def test_random_run_gives_the_true_steps_or_an_error(read, first_seed, style):

@@ -116,6 +116,7 @@ def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> N
 
 
 @pytest.mark.sample(1)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     """Each worker's loss is differentiated by itself: what one engine adds up the other does, to rounding."""
@@ -190,6 +191,7 @@ def test_parameters_get_the_expected_roles(name: str, model: Model) -> None:
     assert {spec.name: spec.role for spec in specs if spec.role != "vector"} == model.roles
 
 
+@pytest.mark.limit(3)
 @pytest.mark.slow
 def test_muon_training_matches_across_engines_and_meshes(name: str, model: Model) -> None:
     """Kernels flattened, experts one by one: stacked and inline agree, whatever the mesh."""

@@ -142,7 +142,7 @@ def test_truncated_svd_finds_the_rank_in_float32(rank):
     assert count_directions(leading_pairs(make_gradient(decay=2, rank=rank).float(), 256)) == rank
 
 
-@pytest.mark.limit(12)
+@pytest.mark.limit(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", list_methods(16))
 def test_every_method_matches_float64_in_every_precision(method):

@@ -51,6 +51,7 @@ def index_rows(ranked):
 
 
 @pytest.mark.sample(1)
+@pytest.mark.limit(3)
 @pytest.mark.parametrize("seed", range(6))
 def test_sites_give_at_most_as_many_times_the_throughput_of_one(select, seed):
     draw = random.Random(seed)

@@ -63,6 +63,7 @@ def test_unsharded_experts_accumulate_their_gradients_in_place():
 
 @pytest.mark.slow
 @pytest.mark.cover(1)
+@pytest.mark.limit(6)
 @pytest.mark.parametrize(("shards", "experts", "tensor"), [(2, 2, 2), (8, 4, 1), (4, 4, 1), (1, 1, 4)])
 @pytest.mark.parametrize("candidate", CANDIDATES, ids=lambda one: one.label)
 def test_bytes_between_replicas_do_not_depend_on_the_layout(candidate, shards, experts, tensor):

@@ -53,6 +53,7 @@ def pair(tmp_path_factory):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["streaming", "pipeline"])
 @pytest.mark.parametrize("name", ["every_step", "diloco", "streaming_diloco", "pipeline"])
 def test_time_to_loss_equals_that_of_the_trained_run(name, import_text, tmp_path):
     optimizer = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2}} if name == "every_step" else {}

@@ -129,6 +129,7 @@ def test_the_printed_options_give_the_printed_plan():
 
 
 @pytest.mark.sample(1)
+@pytest.mark.limit(7)
 @pytest.mark.parametrize("candidate", CANDIDATES, ids=lambda one: one.label)
 def test_slow_link_bytes_grow_neither_with_the_site_nor_with_accumulation(candidate):
     def estimate(gpus, layout):

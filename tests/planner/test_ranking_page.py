@@ -88,6 +88,7 @@ def test_batches_return_each_result_to_its_caller():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["375"])
 @pytest.mark.parametrize("width", [1280, 375])
 def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):
     compare()

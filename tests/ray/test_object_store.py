@@ -149,7 +149,7 @@ def test_actors_store_parts_beside_folder_markers_and_a_refused_command_writes_n
     assert server.writes == []
 
 
-@pytest.mark.exhaustive(keep=["^driver-1$", "^actors-0$", "^driver.actors-0$"])
+@pytest.mark.exhaustive(keep=["^driver-1$", "^actors-0$"])
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("keys", ["driver", "actors", "driver+actors"])
 def test_a_run_ends_with_its_hash_wherever_the_store_fails(server, scenario, expected_hash, call, keys, seed):

@@ -130,7 +130,7 @@ CASES = [
     ("penalty", "float64"),
     pytest.param("plain", "lora", marks=pytest.mark.slow),
     pytest.param("net", "ray", marks=pytest.mark.slow),
-    pytest.param("backbone", "ray-event", marks=pytest.mark.slow),
+    pytest.param("backbone", "ray-event", marks=[pytest.mark.slow, pytest.mark.exhaustive]),
 ]
 
 

@@ -57,8 +57,8 @@ def test_each_step_is_counted_and_timed_on_its_own_mesh(tmp_path) -> None:
     assert change["settings"] == {"workload.batch": [6, 2], "mesh.replicas": [1, 2], "mesh.shards": [2, 3]}
 
 
-@pytest.mark.limit(2)
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["other topology"])
 @pytest.mark.parametrize(
     ("first", "second"),
     [

@@ -46,7 +46,7 @@ def train(settings, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["ddp", "hsdp"])
+@pytest.mark.exhaustive(keep=["hsdp"])
 @pytest.mark.parametrize("case", CASES)
 def test_resuming_stacking_and_retiming_agree_with_the_run(case, call, tmp_path):
     whole = train(CASES[case], tmp_path / "whole")

@@ -261,7 +261,7 @@ def test_gossip_on_a_complete_graph_compresses_shards_like_local_sgd(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.limit(2)
+@pytest.mark.limit(1)
 @pytest.mark.parametrize("name", [name for name, cls in schedules.items() if "compression.shards" in cls.trains])
 def test_peers_that_compress_shards_resume_exactly_and_send_the_planned_bytes(name, tmp_path):
     scenario = configure(name, steps=4, compression={"shards": {**FEEDBACK, "codec": "int8"}})

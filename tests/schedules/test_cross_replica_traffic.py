@@ -90,7 +90,7 @@ def test_when_gradients_cross_changes_no_bit_and_no_byte(setting: str, mesh: tup
 BATCHED = ["muon", "normuon", "dion", "orth_dion", "dion2", "ef21_muon"]
 
 
-@pytest.mark.limit(6)
+@pytest.mark.limit(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 2), (3, 1)], ids=str)
 @pytest.mark.parametrize("optimizer", BATCHED)

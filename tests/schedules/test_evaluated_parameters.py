@@ -96,6 +96,7 @@ def test_torch_optimizer_with_modes_is_rejected_if_replicas_differ(optimizer: di
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 @pytest.mark.parametrize("changes", RUNS, ids=NAMES)
 def test_validation_does_not_disturb_training(optimizer: dict[str, Any], changes: dict[str, Any]) -> None:

@@ -264,9 +264,15 @@ BY_ACTOR_KIND = sorted(CASES, key=lambda name: configure(name, **compose(name)).
 OTHER_TIMING = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": "fsdp"}}
 
 
+# CI runs at least one schedule of each family.
 @pytest.mark.slow
+@pytest.mark.exhaustive(
+    keep=[
+        "^(slowmo|streaming_diloco|sparta|mt_dao|async_local_sgd|adadagrad)$",
+        "^(gossip|dadao|fedavg|subspace|monna|fsgld)$",
+    ]
+)
 @pytest.mark.parametrize("name", BY_ACTOR_KIND)
-@pytest.mark.limit(16)
 def test_run_resumed_on_ray_equals_a_retimed_inline_run(name, train, composed, warm_actors):
     """Check resuming, Ray and retiming with one run. With ``--all-cases``, the next tests tell which of them failed."""
     expected, timing = composed(name), OTHER_TIMING if name in TIMELESS else {}
@@ -281,13 +287,13 @@ def test_run_resumed_on_ray_equals_a_retimed_inline_run(name, train, composed, w
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^gossip", "^async_server"])
+@pytest.mark.exhaustive(keep=["^async_server"])
 @pytest.mark.parametrize("name", BY_ACTOR_KIND)
 def test_ray_equals_inline(name, train, composed, warm_actors):
     assert_same_run(train(name, **compose(name), engine={"name": "ray", "actors": 2}), composed(name))
 
 
-@pytest.mark.limit(15)
+@pytest.mark.limit(8)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", TIMELESS)
 def test_stacked_equals_inline_up_to_rounding(name, train, plain):
@@ -297,8 +303,7 @@ def test_stacked_equals_inline_up_to_rounding(name, train, plain):
 
 
 @pytest.mark.slow
-@pytest.mark.limit(2)
-@pytest.mark.exhaustive(keep=["^streaming_diloco", "^async_mesh", "^scaffold"])
+@pytest.mark.exhaustive(keep=["^streaming_diloco"])
 @pytest.mark.parametrize("name", CASES)
 def test_resuming_after_every_step_is_exact(name, train, composed):
     run = train(name, on_step=lambda row: True, **compose(name))
@@ -312,7 +317,7 @@ FIXED_LENGTH = {"diff2", "single_merge", "async_pipeline", "async_mesh"} | (CASE
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^(gossip|scaffold|modest|pipeline|qsr|async_server|async_pipeline)$"])
+@pytest.mark.exhaustive(keep=["^(gossip|scaffold|pipeline|qsr|async_server|async_pipeline)$"])
 @pytest.mark.parametrize("name", CASES)
 def test_extended_run_equals_a_straight_run_or_is_rejected(name, train, composed):
     run = train(name, **compose(name), steps=3, checkpoint={"every": 1})
@@ -358,7 +363,7 @@ SELECTING = {"sparta", "streaming_diloco"}
 
 
 @pytest.mark.slow
-@pytest.mark.limit(3)
+@pytest.mark.limit(2)
 @pytest.mark.exhaustive(keep=["^(every_step|diloco|streaming_diloco|des_loc|noloco|gossip)$"])
 @pytest.mark.parametrize(
     "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]

@@ -135,6 +135,7 @@ def test_every_section_is_changed_or_neutral():
 
 
 @pytest.mark.sample(2)
+@pytest.mark.limit(50)
 @pytest.mark.parametrize(("name", "shards", "key"), [mark_case(*item) for item in enumerate(GRID)])
 def test_changed_setting_takes_effect_or_is_named(name, shards, key, measure, measure_baseline):
     case = name, shards, PREREQUISITES.get((name, key))

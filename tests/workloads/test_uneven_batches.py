@@ -96,6 +96,7 @@ def test_lockstep_records_the_flops_of_the_slowest_replica():
 
 
 @pytest.mark.sample(1)
+@pytest.mark.exhaustive(keep=["^inline", "diloco"])
 @pytest.mark.parametrize("changes", [{"schedule": {"name": "diloco", "every": 3}}, {"mesh": {"stages": 2}}], ids=str)
 @pytest.mark.parametrize("engine", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
 def test_resumed_run_equals_a_retimed_one(changes, engine, tmp_path, request):

@@ -70,8 +70,11 @@ def collect_outputs(folder, capsys, monkeypatch):
     return data, outputs, names
 
 
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("advantage", ADVANTAGES)
+@pytest.mark.exhaustive(keep=["^(?!larger micro-batch)"])  # it has the condition of "more replicas"
+@pytest.mark.parametrize(
+    "advantage",
+    [pytest.param(key, marks=[pytest.mark.slow] * (key not in ("larger model", "one hop"))) for key in ADVANTAGES],
+)
 def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, capsys, monkeypatch):
     favored, other, condition = ADVANTAGES[advantage]
     draw = random.Random(advantage)

@@ -77,10 +77,9 @@ def find_winner(answer, rate):
     return winners[sum(crossover < rate for crossover in crossovers)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive(keep=["2", "5"])  # with and without a shared target
 @pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
-@pytest.mark.parametrize("seed", range(8))
-@pytest.mark.limit(4)
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed != 2)) for seed in range(8)])
 def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):
     draw = random.Random(seed)
     # With every second seed, only the baseline reaches its own final loss.

@@ -61,6 +61,7 @@ def test_plan_and_sweep_reject_each_others_folders(call: Call, swept: Path, tmp_
     assert re.search(r"seed=1'.* a plan;", refused(call, swept, "sweep", scenario, OVER))
 
 
+@pytest.mark.exhaustive(keep=["checkpoint"])
 @pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
 @pytest.mark.slow
 def test_unfinished_point_resumes_with_other_execution_settings(
