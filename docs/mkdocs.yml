@@ -91,8 +91,6 @@ nav:
           - docs/findings/optimizers.md
           - docs/findings/orth_dion.md
           - docs/findings/slow_links.md
-          - docs/findings/recipes.md
-          - docs/findings/intervals.md
           - docs/findings/real_size.md
           - docs/findings/bytes.md
       - scenarios/README.md

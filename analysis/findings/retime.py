@@ -5,8 +5,7 @@ Usage: ``python -m analysis.findings.retime [STUDY ...]``
 Every method gets ``overlap.policy: dataflow``, and ``mesh.one_hop`` between two sites. Each study's folder receives
 
 - ``step_times.csv`` (see :mod:`analysis.findings.step_times`), or for ``large`` the equivalent ``overlapped.csv``;
-- ``one_site.csv``: the seconds per micro-batch of the methods whose losses are also those of one site alone;
-- for ``recipes`` and ``intervals``, ``plans.csv`` (see :mod:`analysis.findings.real_size`).
+- ``one_site.csv``: the seconds per micro-batch of the methods whose losses are also those of one site alone.
 """
 
 from __future__ import annotations
@@ -17,13 +16,12 @@ from pathlib import Path
 
 import pandas as pd
 
-from analysis.findings import real_size, studies
+from analysis.findings import studies
 from analysis.findings.intervals import design as intervals
 from analysis.findings.intervals.training import replace_rows
 from analysis.findings.recipes import design as recipes
-from analysis.findings.recipes import outcomes
 from analysis.findings.recompute import HERE
-from analysis.findings.step_times import OVERLAP, add_times, list_rates, measure_methods
+from analysis.findings.step_times import list_rates, measure_methods
 from scenarios import bandwidth_vs_convergence, token_budget_study
 from simdist import Scenario, StudySettings, Sweep
 from simdist.planner.one_site_run import is_exact, plan_one_site
@@ -34,7 +32,7 @@ _RATES = list_rates(1e6, 1e10)
 
 def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
     """Return the scenario of each of a study's methods, with the schedule under which all are timed."""
-    base = override(study.base, {"overlap": OVERLAP, "mesh.one_hop": study.base.mesh.replicas == 2})
+    base = override(study.base, {"overlap": {"policy": "dataflow"}, "mesh.one_hop": study.base.mesh.replicas == 2})
     return {label: override(base, changes) for label, changes in study.methods.items()}
 
 
@@ -57,16 +55,14 @@ def time_token_budgets(folder: Path) -> None:
 
 
 def time_recipes(folder: Path, quick: bool = False, keep: bool = False) -> None:
-    """Time the arms in the recipe study's ``budgets.csv``, and plan the baseline, MuLoCo, quantized Muon and the front.
+    """Time the arms in the recipe study's ``budgets.csv``.
 
     Args:
         keep: Whether to keep the existing rows, and add only those of missing arms.
     """
     times_file = folder / "step_times.csv"
-    plans_file = folder / "plans.csv"
     if not keep:
         times_file.unlink(missing_ok=True)
-        plans_file.unlink(missing_ok=True)
     scenarios: dict[str, Scenario] = {}
     for label in list_methods(folder / "budgets.csv"):
         scenarios |= apply_schedule(recipes.build_study(label, {}, quick))
@@ -75,13 +71,6 @@ def time_recipes(folder: Path, quick: bool = False, keep: bool = False) -> None:
     for label, scenario in scenarios.items():
         if label not in list_methods(times_file):
             replace_rows(times_file, label, measure_methods({label: scenario}, _RATES))
-    endings = outcomes.summarize_endings(add_times(pd.read_csv(folder / "budgets.csv"), pd.read_csv(times_file)))
-    shown = endings.front | endings.recipe_front | endings.index.str.startswith(recipes.QUANTIZED_MUON)
-    for label in dict.fromkeys([*recipes.EXACT, recipes.LOCAL, *endings.index[shown]]):
-        if label not in list_methods(plans_file):
-            exact = [label] if label in recipes.EXACT else []
-            plans = real_size.plan_arms(recipes.build_settings, [label], exact, quick)
-            replace_rows(plans_file, label, pd.DataFrame(plans))
 
 
 def list_methods(file: Path) -> list[str]:
@@ -90,14 +79,13 @@ def list_methods(file: Path) -> list[str]:
 
 
 def time_intervals(folder: Path) -> None:
-    """Time and plan all arms of the interval study, finished or not."""
+    """Time all arms of the interval study, finished or not."""
     arms = intervals.build_arms()
     scenarios = {label: override(intervals.build_base(arm), arm.settings) for label, arm in arms.items()}
     times = measure_methods(scenarios, _RATES, [*intervals.LATENCIES])
     _write(times.replace({"latency": intervals.LATENCIES}), folder / "step_times.csv")
     exact = [label for label, arm in arms.items() if arm.method in recipes.EXACT]
     _write_one_site({label: scenarios[label] for label in exact}, folder)
-    _write(pd.DataFrame(real_size.plan_arms(intervals.build_settings, [*arms], exact)), folder / "plans.csv")
 
 
 def _write_one_site(scenarios: Mapping[str, Scenario], folder: Path) -> None:

@@ -19,8 +19,6 @@ from simdist import Scenario
 from simdist.results.io.run_reader import get_bandwidth
 from simdist.scenario.overrides import override
 
-#: The schedule under which the committed tables were timed, in which no bucket waits for another.
-OVERLAP = {"policy": "dataflow", "in_turn": False}
 #: The fewest micro-batches over which a time is averaged, because the touched rows of an embedding vary.
 _MICRO_BATCHES = 24
 

@@ -26,7 +26,7 @@ TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-
 #: without the sections on published losses, mismatch and bytes, which have other sources
 PAGE = "".join(
     (ROOT / "docs" / "findings" / f"{name}.md").read_text("utf-8").partition("## Geometric mismatch")[0]
-    for name in ("slow_links", "optimizers", "orth_dion")
+    for name in ("optimizers", "orth_dion")
 )
 
 
@@ -37,15 +37,14 @@ def test_the_tables_are_those_of_the_csv_files(capsys: pytest.CaptureFixture[str
 
 
 def test_every_number_of_the_page_is_in_the_tables() -> None:
-    tables = TABLES + (ROOT / "analysis" / "findings" / "token_budgets" / "tables.md").read_text(encoding="utf-8")
-    known = set(re.findall(r"\d+\.\d+", tables))
+    known = set(re.findall(r"\d+\.\d+", TABLES))
     said = re.sub(r"`[^`]*`|(\[[\d.]+\]|\])\([^)]*\)", "", PAGE)
     numbers = set(re.findall(r"\d+\.\d+", said))
     assert len(numbers) > 30
     assert not numbers - known, "recompute.py prints no such numbers"
     interval = re.compile(r"[\d.]+ ± [\d.]*\d")
-    assert not {*interval.findall(said)} - {*interval.findall(tables)}
-    assert not [line for line in PAGE.splitlines() if re.match(r"\|.*( s|bit/s) \|$", line) and line not in tables]
+    assert not {*interval.findall(said)} - {*interval.findall(TABLES)}
+    assert not [line for line in PAGE.splitlines() if re.match(r"\|.*( s|bit/s) \|$", line) and line not in TABLES]
 
 
 @pytest.mark.sample(2)

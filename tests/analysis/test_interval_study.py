@@ -45,3 +45,8 @@ def test_finished_arms_are_bracketed_and_tabulated_with_the_reused_ones():
     assert results.tuning[results.tuning.chosen].not_bracketed.isna().all()
     assert set(results.runs.method) == {*results.tuning.method, "AdamW, every 1", "Muon, every 1"}
     assert results.runs.groupby("method").size().nunique() == 1
+
+
+@pytest.mark.slow
+def test_tables_are_built_from_the_csv_files() -> None:
+    assert outcomes.format_tables(outcomes.read_results(HERE)) == (HERE / "tables.md").read_text(encoding="utf-8")

@@ -1,6 +1,5 @@
-"""The recipe study's arms are valid, and its tables and page follow from its CSV files."""
+"""The recipe study's arms are valid, and its tables follow from its CSV files."""
 
-import re
 from itertools import product
 
 import numpy as np
@@ -8,7 +7,7 @@ import pandas as pd
 import pytest
 
 from analysis.findings.recipes import design, outcomes
-from analysis.findings.recipes.__main__ import FIGURE, HERE
+from analysis.findings.recipes.__main__ import HERE
 from analysis.findings.recipes.figure import draw_figure
 from simdist.planner.candidates import list_candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
@@ -69,14 +68,6 @@ def test_tables_and_figure_are_built_from_the_csv_files(tmp_path):
     assert outcomes.format_tables(results) == (HERE / "tables.md").read_text(encoding="utf-8")
     draw_figure(results, tmp_path / "figure.png")
     assert (tmp_path / "figure.png").stat().st_size
-
-
-def test_every_figure_of_the_page_is_in_the_tables():
-    page = (FIGURE.parents[1] / "findings" / "recipes.md").read_text(encoding="utf-8")
-    figures = re.compile(r"\d+\.\d{3}\b|\d[\d.]* (?:kB|GB|s|[MG]bit/s)\b")
-    quoted = set(figures.findall(page))
-    assert len(quoted) > 30
-    assert not quoted - set(figures.findall((HERE / "tables.md").read_text(encoding="utf-8")))
 
 
 @pytest.mark.parametrize("model", ["llama3.2-1b", "llama3-8b"])

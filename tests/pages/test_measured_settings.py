@@ -68,7 +68,7 @@ def test_omitted_and_added_settings_are_differences():
 
 
 def test_citing_sections_are_recognized():
-    link = "[best](findings/recipes.md)\n"
+    link = "[best](findings/slow_links.md)\n"
     text = f"{link}```python\n```\n## Link\n{link}## Block\n```yaml\n```\n## Command\n{link}`--set optimizer.lr=1`"
     assert find_citing_sections(text) == ["", "Command"]
 
@@ -86,21 +86,6 @@ def read_table(page, header):
     lines = (ROOT / page).read_text("utf-8").partition(f"\n{header}")[2].partition("\n\n")[0].splitlines()
     assert len(lines) > 2
     return [[cell.strip(" *") for cell in line.strip("|").split("|")] for line in lines[2:]]
-
-
-def name_recipe_arm(name):
-    """Return the study's label for a row of the findings' page, whose recipes all have error feedback."""
-    return f"Orth-Dion {name.replace(' factors', ' EF')}" if name.startswith("d/") else name
-
-
-def test_each_recipe_in_the_findings_has_its_own_results():
-    results = read_table("analysis/findings/recipes/tables.md", "| method | final loss (seeds) |")
-    expected = {label: (sent, loss) for label, loss, _, sent, _ in results}
-    rows = read_table("docs/findings/recipes.md", "| method | slow link per step |")
-    for name, sent, loss, _ in rows:
-        assert (sent, loss) == expected[name_recipe_arm(name)]
-    (emphasized,) = re.findall(r"(?m)^\| \*\*(.*)\*\* \|", (ROOT / "docs/findings/recipes.md").read_text("utf-8"))
-    assert name_recipe_arm(emphasized) == find_best_recipe()
 
 
 def test_each_rank_in_the_findings_has_its_own_loss():

@@ -76,9 +76,9 @@ def format_label(method: str, interval: int) -> str:
     return f"{method}, every {interval}"
 
 
-def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
-    """Return the arms by label, in the order of training. The arguments are those of the recipe study's arms."""
-    earlier = recipes.build_settings(width, tied)
+def build_arms() -> dict[str, Arm]:
+    """Return the arms by label, in the order of training."""
+    earlier = {label: arm.settings for label, arm in recipes.build_arms().items()}
     muon = earlier["Muon"]["optimizer"]
     factors = earlier[BEST_RECIPE]["optimizer"]
     batch_methods = {
@@ -107,16 +107,6 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
     for method, (settings, axes) in batch_methods.items():
         arms.append(Arm(method, 1, False, settings, axes if method == RECIPE else {}))
     return {arm.label: arm for arm in arms}
-
-
-def build_settings(width: int, tied: bool) -> dict[str, dict[str, Any]]:
-    """Return each arm's overrides for a plan of another model."""
-    # A sharded replica divides Muon's work among its own shards, which sends nothing to the other.
-    muon = recipes.build_settings(width, tied)["Muon"]
-    return {
-        label: {**(muon if arm.method == "Muon" else arm.settings), "accumulate": arm.accumulate}
-        for label, arm in build_arms(width, tied).items()
-    }
 
 
 def build_base(arm: Arm, quick: bool = False) -> Scenario:

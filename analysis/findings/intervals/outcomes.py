@@ -18,19 +18,19 @@ from analysis.findings.token_budgets.tables import format_seconds
 
 BASELINE = design.format_label(recipes.BASELINE, 1)
 #: The bandwidths in the tables of times, in bit/s.
-_SHOWN = [10.0**power for power in range(6, 12)]
+_SHOWN = [10.0**power for power in range(6, 11)]
 
 
 def read_results(folder: Path) -> StudyResults:
     """Return the study's CSV files, with the arms that it takes from the recipe study."""
-    names = ("losses", "step_times", "tuning", "one_site", "plans")
-    losses, times, tuning, alone, plans = (pd.read_csv(folder / f"{name}.csv") for name in names)
+    names = ("losses", "step_times", "tuning", "one_site")
+    losses, times, tuning, alone = (pd.read_csv(folder / f"{name}.csv") for name in names)
     labels = {arm.method: label for label, arm in design.build_arms().items() if not arm.axes}
     earlier = pd.read_csv(HERE / "recipes" / "budgets.csv")
     reused = earlier[earlier.method.isin(labels)].replace({"method": labels})
     losses = pd.concat([losses.rename(columns={"batches": "steps"}), reused])
     seconds = dict(zip(alone.method, alone.step_seconds, strict=True))
-    return StudyResults(add_times(losses, times), tuning, seconds, plans)
+    return StudyResults(add_times(losses, times), tuning, seconds)
 
 
 def describe_front(times: pd.DataFrame) -> str:
@@ -51,7 +51,6 @@ def format_tables(results: StudyResults) -> str:
         *([f"**These arms are not trained, so no front is final:** {'; '.join(missing)}."] if missing else []),
         *_describe_endings(results.runs),
         *_describe_times(results),
-        *_describe_plans(results),
         *outcomes.describe_tuning(results.tuning),
     ]
     return "\n\n".join(paragraphs) + "\n"
@@ -86,30 +85,6 @@ def _describe_times(results: StudyResults) -> Iterator[str]:
         runs = results.runs[results.runs.latency == latency]
         yield f"### To {target:.3f}, the loss of {BASELINE} after {steps} steps, {latency} apart"
         yield from _describe_race(outcomes.interpolate_times(runs, results.alone, target))
-
-
-def _describe_plans(results: StudyResults) -> Iterator[str]:
-    targets = list_targets(results.runs)
-    yield "## At real size"
-    yield (
-        "Each site has eight H100s and one replica, and `llama3-8b` recomputes its activations. Times are per\n"
-        "micro-batch. *To a loss*, they are multiplied by the tokens that an arm needed on the small model, relative\n"
-        f"to {BASELINE}."
-    )
-    for model, plans in results.plans.groupby("model", sort=False):
-        fitting = plans[plans.fits]
-        alone = fitting[fitting.latency.isna()].set_index("method").step_seconds
-        if too_large := sorted(set(plans.method[~plans.fits])):
-            yield f"`{model}` exceeds the memory with: {'; '.join(too_large)}."
-        for latency, linked in fitting.groupby("latency", sort=False):
-            seconds = linked.pivot(index="bandwidth", columns="method", values="step_seconds")
-            yield f"### `{model}`, {latency} apart, per token"
-            yield from _describe_race(seconds.assign(**{ALONE: alone.min()}))
-            for target in targets:
-                steps = outcomes.count_steps(results.runs[results.runs.latency == latency], target)
-                shares = steps / steps[BASELINE]
-                yield f"To a loss of {target:.3f}:"
-                yield describe_front((seconds * shares).dropna(axis=1).assign(**{ALONE: (alone * shares).min()}))
 
 
 def _describe_race(times: pd.DataFrame) -> Iterator[str]:

@@ -41,12 +41,12 @@ def train_arm(label: str, out: Path, results: Path, quick: bool) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Train, plan, tabulate and draw."""
+    """Train, time, tabulate and draw."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, help="by default runs/recipes, or runs/recipes-quick")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--quick", action="store_true", help="a smoke test of four steps, whose files stay below --out")
-    mode.add_argument("--report", action="store_true", help="train and plan nothing")
+    mode.add_argument("--report", action="store_true", help="train and time nothing")
     options = parser.parse_args(arguments)
     out = options.out or Path("runs/recipes-quick" if options.quick else "runs/recipes")
     folder = out / "results" if options.quick else HERE

@@ -108,11 +108,6 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
     return arms
 
 
-def build_settings(width: int, tied: bool) -> dict[str, dict[str, Any]]:
-    """Return each arm's overrides for a plan of another model."""
-    return {label: arm.settings for label, arm in build_arms(width, tied).items()}
-
-
 def build_study(label: str, inherited: Mapping[str, float], quick: bool = False) -> StudySettings:
     """Return the study of one arm, or its smoke test, given the values that its parent's tuning chose."""
     arm = build_arms()[label]

@@ -21,7 +21,7 @@ from analysis.findings.token_budgets.tables import format_seconds
 
 ALONE = "one site alone"
 #: The bandwidths in the tables of times, in bit/s.
-_SHOWN = (1e6, 1e7, 1e8, 1e9, 1e10, 1e11)
+_SHOWN = (1e6, 1e7, 1e8, 1e9, 1e10)
 
 
 class StudyResults(NamedTuple):
@@ -30,13 +30,12 @@ class StudyResults(NamedTuple):
     runs: pd.DataFrame
     tuning: pd.DataFrame
     alone: dict[str, float]
-    plans: pd.DataFrame
 
     @classmethod
     def read(cls, folder: Path) -> StudyResults:
-        names = ("budgets", "step_times", "tuning", "one_site", "plans")
-        losses, times, tuning, alone, plans = (pd.read_csv(folder / f"{name}.csv") for name in names)
-        return cls(add_times(losses, times), tuning, dict(zip(alone.method, alone.step_seconds, strict=True)), plans)
+        names = ("budgets", "step_times", "tuning", "one_site")
+        losses, times, tuning, alone = (pd.read_csv(folder / f"{name}.csv") for name in names)
+        return cls(add_times(losses, times), tuning, dict(zip(alone.method, alone.step_seconds, strict=True)))
 
 
 def summarize_endings(runs: pd.DataFrame) -> pd.DataFrame:
@@ -86,13 +85,8 @@ def interpolate_times(runs: pd.DataFrame, alone: Mapping[str, float], target: fl
     Args:
         alone: The seconds per step on one site, by method. The fastest becomes the column :data:`ALONE`.
     """
-    one_site = count_steps(runs, target) * pd.Series(alone)
+    one_site = _interpolate(runs, "steps", target).iloc[0] * pd.Series(alone)
     return _interpolate(runs, "seconds", target).assign(**{ALONE: one_site.min()})
-
-
-def count_steps(runs: pd.DataFrame, target: float) -> pd.Series:
-    """Return the geometric mean of the steps to a loss, for the methods that reach it on every seed."""
-    return _interpolate(runs, "steps", target).iloc[0]
 
 
 def _interpolate(runs: pd.DataFrame, column: str, target: float) -> pd.DataFrame:
@@ -125,7 +119,6 @@ def format_tables(results: StudyResults) -> str:
         "`python -m analysis.findings.recipes --report` writes this page from the CSV files beside it.",
         *_describe_endings(results),
         *_describe_times(results),
-        *_describe_plans(results),
         *describe_tuning(results.tuning),
     ]
     return "\n\n".join(paragraphs) + "\n"
@@ -176,43 +169,12 @@ def _compare_with_rivals(times: pd.DataFrame, label: str) -> list[str]:
     ]
 
 
-def _describe_plans(results: StudyResults) -> Iterator[str]:
-    target = select_target(results.runs)
-    steps = count_steps(results.runs, target)
-    yield "## Step times at real size"
-    yield (
-        "Each site has eight H100s and one replica. *Per token* compares step times. *To the loss* assumes that each\n"
-        f"method needs the share of {BASELINE}'s tokens that it needed to reach {target:.3f} on the small model."
-    )
-    for model, plans in results.plans.groupby("model", sort=False):
-        alone = plans[plans.latency.isna()].set_index("method").step_seconds
-        for latency, linked in plans.groupby("latency", sort=False):
-            seconds = linked.pivot(index="bandwidth", columns="method", values="step_seconds")
-            per_token = seconds.assign(**{ALONE: alone.min()})
-            to_loss = (seconds * steps).dropna(axis=1).assign(**{ALONE: (alone * steps).min()})
-            shown = seconds.loc[seconds.index.intersection(_SHOWN)]
-            rows = [
-                [
-                    x.method + ("" if x.fits else " (does not fit)"),
-                    f"{x.slow_link_bytes / 1e9:.3g} GB",
-                    *map(format_seconds, shown[x.method]),
-                    *_compare_with_rivals(per_token, x.method),
-                    *(_compare_with_rivals(to_loss, x.method) if x.method in to_loss else ["misses the loss"] * 2),
-                ]
-                for x in linked.drop_duplicates("method").sort_values("slow_link_bytes").itertuples()
-            ]
-            verdicts = [f"beats {who} {how}" for how in ("per token", "to the loss") for who in ("one site", LOCAL)]
-            yield f"### `{model}`, {latency} apart"
-            yield "One site alone: " + ", ".join(f"{name} {format_seconds(x)}" for name, x in alone.items()) + "."
-            yield table(["method", "slow link per step", *map(rate, shown.index), *verdicts], rows)
-
-
 def describe_tuning(tuning: pd.DataFrame) -> Iterator[str]:
     """Yield the section with each method's chosen settings."""
     trials = tuning.groupby("method").size()
     rows = []
-    for x in tuning[tuning.chosen].fillna({"not_bracketed": ""}).itertuples():
+    for x in tuning[tuning.chosen].itertuples():
         chosen = ", ".join(f"`{key}` {value:g}" for key, value in json.loads(x.settings).items())
-        rows.append([x.method, trials[x.method], chosen, x.not_bracketed])
+        rows.append([x.method, trials[x.method], chosen, "" if pd.isna(x.not_bracketed) else x.not_bracketed])
     yield "## Tuned settings"
     yield table(["method", "trials", "chosen", "not bracketed"], rows)
