@@ -58,7 +58,7 @@ _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 
 _MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
 _MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
 _ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
-# The best recipes of Orth-Dion and of Muon in docs/findings/recipes.md.
+# The best recipes of Orth-Dion and of Muon in docs/findings/slow_links.md.
 _INT4 = "int4(bucket=64)"
 _FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
 _FOUR_BIT_TABLES = {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}
@@ -83,7 +83,7 @@ _ONE_BIT_MUON = Candidate(
     study=_MUON_STUDY,
     unsharded=_REPEATED,
 )
-# The winner of docs/findings/intervals.md.
+# The winner of docs/findings/slow_links.md.
 _TUNED_MULOCO = {
     "optimizer": {"name": "muon", "lr": 0.01, "mu": 0.9, "scale": "spectral", "auxiliary": {"lr": 0.0025}},
     "schedule": {
