@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from simdist.errors import InputError, suggest
 from simdist.network.array_types import Floats, Links
-from simdist.network.flow_simulator import Route
+from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS, LinkSettings
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
@@ -27,15 +27,22 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
 class _Routing(NamedTuple):
-    """The routes and route-derived caches shared by networks that differ only in link bandwidths."""
+    """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
+    Attributes:
+        layout: all that determines the paths between hosts.
+        limits: all else that determines the routes, such as the TCP window.
+    """
+
+    layout: object
+    limits: object
     finder: RouteFinder
     by_hosts: dict[tuple[str, str], Route]
     derived: dict[Hashable, Any]
 
 
-#: Recent routings, keyed by everything that determines the routes. A bandwidth search reuses them for many networks.
-_recent_routings = deque[tuple[object, _Routing]](maxlen=4)
+#: A bandwidth search reuses one routing for many networks. A ranking has one per latency and number of connections.
+_recent_routings = deque[_Routing](maxlen=16)
 
 
 class IntraHostLinks:
@@ -167,26 +174,28 @@ class Network:
         nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
         self.capacities = nominal * (settings.speed or 1.0)
         self.sharing = Sharing(self.capacities, self.variation, self.links)
+        edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
         host_nodes = set(self.hosts)
-        for one, other, data in graph.edges(data=True):
-            self.long_distance_mask[link_of[one, other]] |= (
-                2 * data["latency"] >= LONG_ROUND_TRIP_SECONDS and not {one, other} & host_nodes
-            )
+        for one, other, link, latency in edges:
+            if 2 * latency >= LONG_ROUND_TRIP_SECONDS and not {one, other} & host_nodes:
+                self.long_distance_mask[link] = True
         self._routing = routing
         self._overhead = settings.message_overhead
         self._window_over = settings.window_over
+        self._windows: dict[float, WindowLimit] = {}
         self.first_window = settings.first_window
         self.parallel_connections = settings.parallel_connections or 1.0
-        edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         # A RouteFinder searches on demand and so changes its own state; each thread needs its own.
         layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed
-        limits = self._overhead, settings.window, self.parallel_connections, type(settings).window_over
-        key = layout, limits, self.hosts, self._inside.links, settings.host_latency
-        shared = next((shared for known, shared in tuple(_recent_routings) if known == key), None)
+        windows = settings.window, self.parallel_connections, type(settings).window_over
+        limits = self._overhead, windows, self.hosts, self._inside.links, settings.host_latency
+        alike = [known for known in tuple(_recent_routings) if known.layout == layout]
+        shared = next((known for known in alike if known.limits == limits), None)
         if shared is None:
-            shared = _Routing(RouteFinder(graph, link_of, routing, ecmp_seed), {}, {})
-            _recent_routings.append((key, shared))
+            finder = alike[0].finder if alike else RouteFinder(graph, link_of, routing, ecmp_seed)
+            shared = _Routing(layout, limits, finder, {}, {})
+            _recent_routings.append(shared)
         self._paths = shared.finder
         self._routes = shared.by_hosts
         self.route_results = shared.derived
@@ -210,7 +219,9 @@ class Network:
         route = self._routes.get(pair)
         if route is None:
             links, latency = self._paths.route(*pair)
-            route = self._routes[pair] = Route(links, latency + self._overhead, latency, self._window_over(latency))
+            if latency not in self._windows:
+                self._windows[latency] = self._window_over(latency)
+            route = self._routes[pair] = Route(links, latency + self._overhead, latency, self._windows[latency])
         return route
 
     @cached_property

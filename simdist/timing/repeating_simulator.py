@@ -20,7 +20,7 @@ from simdist.network.array_types import Floats
 from simdist.timing.graph.background import InFlight, has_handles
 from simdist.timing.graph.batch_shares import find_micro_batches
 from simdist.timing.graph.closed_form import TaskTimes
-from simdist.timing.graph.sections import find_sections
+from simdist.timing.graph.sections import find_sections, simulate_sections, split_at_barriers
 from simdist.timing.graph.task_durations import TimedGraph
 from simdist.timing.graph.tasks import StepGraph, count_collectives
 from simdist.timing.overlap.barriers import has_known_barriers
@@ -96,8 +96,6 @@ def _shift(waves: tuple[tuple[Interval, ...], ...], seconds: float) -> list[tupl
 class RepeatingSimulator(StepSimulator):
     """A :class:`StepSimulator` that simulates equal micro-batches, and equal sections of steps, only once."""
 
-    _MERGES_SECTIONS = True
-
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         compute = self._compute
@@ -132,6 +130,12 @@ class RepeatingSimulator(StepSimulator):
         if self._latest is None or self._latest[0] is not timing or self._latest[1] != short.omitted:
             self._latest = timing, short.omitted, _extend(timing, self._look_up(short.ops).costs, short)
         return self._latest[2] or super().simulate(step, lag, number, clock)
+
+    def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
+        # Sections come first, because most of them are cached.
+        sections = split_at_barriers(graph, merges=True)
+        times = simulate_sections(sections, seconds, lag, partial(self._run, clock=clock))
+        return times or self._evaluate_closed_form(graph, seconds, lag, clock)
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         run = partial(super()._run, clock=clock)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from statistics import fmean
 from typing import TypeAlias
 
 import numpy as np
@@ -163,7 +164,6 @@ class StepSimulator:
 
     #: Maximum total number of elements in the cached step timings.
     _MAX_CACHED = 2**24
-    _MERGES_SECTIONS = False
 
     def __init__(
         self,
@@ -300,15 +300,15 @@ class StepSimulator:
                 prepared.detached.graph, result.times, kernels, result.earlier_begin, result.earlier_end
             )
             return replace(timing, in_flight=result.in_flight)
-        times: TaskTimes | None = None
-        if not self._exact:
-            times = self._evaluate_closed_form(prepared.costs.graph, seconds, lag, clock)
-            if times is None and len(sections := split_at_barriers(prepared.costs.graph, self._MERGES_SECTIONS)) > 1:
-                run = partial(self._run, clock=clock)
-                times = simulate_sections(sections, seconds, lag, run)
-        if times is None:
-            times = self._replay(prepared.costs.graph, seconds, lag, clock)
-        return summarize_times(prepared.costs.graph, times, kernels, times.begin[:0], times.end[:0])
+        graph = prepared.costs.graph
+        times = None if self._exact else self._evaluate_step(graph, seconds, lag, clock)
+        times = times or self._replay(graph, seconds, lag, clock)
+        return summarize_times(graph, times, kernels, times.begin[:0], times.end[:0])
+
+    def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
+        """Return the task times in closed form or section by section, or None if only a whole replay gives them."""
+        times = self._evaluate_closed_form(graph, seconds, lag, clock)
+        return times or simulate_sections(split_at_barriers(graph), seconds, lag, partial(self._run, clock=clock))
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         return self._evaluate_closed_form(graph, seconds, lag, clock) or self._replay(graph, seconds, lag, clock)
@@ -375,8 +375,8 @@ def summarize_times(
         finish=tuple(finish.tolist()),
         advance=advance,
         lag_after=tuple(_round_lag(end - advance, duration) for end in finish.tolist()),
-        compute_seconds=_mean(busy),
-        hidden_comm_seconds=_mean(np.where(hidden > TIME_RTOL * duration, hidden, 0.0)),
+        compute_seconds=fmean(busy.tolist()),
+        hidden_comm_seconds=fmean(np.where(hidden > TIME_RTOL * duration, hidden, 0.0).tolist()),
         graph=graph,
         begin=times.begin,
         end=times.end,
@@ -415,10 +415,6 @@ def _union_length(begin: Floats, end: Floats) -> Floats:
     covered = np.vstack([np.full((1, begin.shape[1]), -np.inf), until[:-1]])
     busy: Floats = np.maximum(0.0, end - np.maximum(begin, covered)).sum(axis=0)
     return busy
-
-
-def _mean(values: Floats) -> float:
-    return math.fsum(values.tolist()) / len(values)
 
 
 def _round_lag(lag: float, duration: float) -> float:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star, network, topology
+from simdist.network.routing import RouteFinder
 from simdist.runs.timing_builders import build_step_simulator, describe_routing
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -156,8 +157,28 @@ def test_a_network_after_a_similar_one_gives_the_times_of_the_first(changes, sha
     shared = SharedResults()
     assert describe(build_step_simulator(first, shared=shared).simulate(STEP)) != expected
     routed = record_calls(monkeypatch, StreamLoads, "__init__")
+    searched = record_calls(monkeypatch, RouteFinder, "path")
     assert describe(build_step_simulator(second, shared=SharedResults(shared.graphs)).simulate(STEP)) == expected
     assert (not routed) == shares_routes
+    assert bool(searched) == ("network.latency" in changes)
+
+
+def test_the_closed_form_stops_soon_after_the_first_contention(monkeypatch):
+    wave = tuple(CollectiveOp(op, "replicas", "optimizer", "w", "fp32", 400_000) for op in ("all_gather", "all_reduce"))
+    simulator = build_step_simulator(ISLANDS)
+    graph = ISLANDS.overlap.graph((wave,) * 100)
+    timer = CollectiveTimer(simulator.network, simulator.planner)
+    timed = record_calls(monkeypatch, ClassEvaluator, "_time_collective")
+    assert ClassEvaluator(graph, timer, np.zeros((200, 8)), np.zeros(8)).run() is None
+    assert len(timed) < 50
+
+
+@pytest.mark.parametrize("changes", SYMMETRIC + ASYMMETRIC)
+def test_evaluating_sections_first_changes_no_time(changes):
+    conditions = override(ISLANDS, {"overlap.policy": "fsdp", **changes})
+    step = (*STEP, (ComputeOp(1e9, purpose="optimizer"),))
+    expected = describe(build_step_simulator(conditions).simulate(step))
+    assert describe(build_step_simulator(conditions, shortcuts=True).simulate(step)) == expected
 
 
 class SerializingStar(Star):

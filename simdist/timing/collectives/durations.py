@@ -46,7 +46,7 @@ class GroupDurations:
 
 #: By (axis, op, payload bytes, root), a collective's latest durations, with the algorithms and the capacities of the
 #: used links for which they hold.
-SharedDurations: TypeAlias = "dict[tuple[str, str, int, int], tuple[GroupDurations, tuple[Plan, ...], bytes]]"
+SharedDurations: TypeAlias = "dict[tuple[str, str, int, int], tuple[GroupDurations, dict[Plan, list[int]], bytes]]"
 
 
 class CollectiveTimer:
@@ -102,16 +102,14 @@ class CollectiveTimer:
         durations = self.compute_constant_durations(*key)
         capacities = self._network.capacities
         used = capacities if durations is None else capacities[durations.all_links]
-        plans = self.planner.select_plans(*key)
-        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
-        distinct = tuple({id(plan): plan for plan in plans}.values())
-        return distinct if len(distinct) == 1 else plans, used.tobytes()
+        return *((plan, *users) for plan, users in self.planner.group_by_plan(*key).items()), used.tobytes()
 
     def _reuse_or_compute(self, key: tuple[str, str, int, int]) -> GroupDurations | None:
         """Return the durations from an earlier network if the collective's links are unchanged, or compute them."""
         if self._shared is None:
             return self._on_constant_links(*key)
-        plans, capacities = self.planner.select_plans(*key), self._network.capacities
+        plans = self.planner.group_by_plan(*key)
+        capacities = self._network.capacities
         known = self._shared.get(key)
         if known is not None and capacities[known[0].all_links].tobytes() == known[2] and plans == known[1]:
             return known[0]
@@ -122,12 +120,11 @@ class CollectiveTimer:
 
     def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:
         groups = self.planner.groups.index[axis]
-        plans = self.planner.select_plans(axis, op, payload_bytes, root)
+        plans = self.planner.group_by_plan(axis, op, payload_bytes, root)
         links: dict[int, Index] = {}
         seconds = np.zeros(len(groups))
         together = True
-        for plan in dict.fromkeys(plans):
-            selected = [number for number, chosen in enumerate(plans) if chosen is plan or chosen == plan]
+        for plan, selected in plans.items():
             stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
                 loads = self.planner.load_cache.get_loads(groups[selected], stream.edges)
@@ -146,7 +143,7 @@ class CollectiveTimer:
             links.update(zip(selected, map(np.flatnonzero, marked), strict=True))
             together = together and course.in_sync
         times = GroupDurations.from_links(seconds, (links[number] for number in range(len(groups))))
-        return times if times.disjoint or (together and len(set(plans)) == 1) else None
+        return times if times.disjoint or (together and len(plans) == 1) else None
 
     def _on_varying_links(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float

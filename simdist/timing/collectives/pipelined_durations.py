@@ -119,8 +119,10 @@ class StreamLoads:
         the collective from ending sooner than on an idle network; time spent waiting for busy links counts toward this
         minimum.
         """
-        times = zip(self._tails(stream).tolist(), self.seconds(stream).tolist(), strict=True)
-        return [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
+        first, kind = self._group_classes
+        times = zip(self._tails(stream)[first].tolist(), self.seconds(stream)[first].tolist(), strict=True)
+        routes = [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
+        return [routes[index] for index in kind.tolist()]
 
     def seconds(self, stream: Stream) -> Floats:
         """Return the collective's seconds in each process group if no other group is active; shape [groups]."""

@@ -44,6 +44,7 @@ class AlgorithmSelector:
         self._collectives = collectives
         self._shapes = LazyAxisTable(partial(_list_shapes, network, self.groups))
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
+        self._users: dict[tuple[str, str, int, int], dict[Plan, list[int]]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
         self._tails: dict[tuple[str, str, int, int], tuple[Route | None, ...]] = {}
 
@@ -70,6 +71,19 @@ class AlgorithmSelector:
             plans = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
         return plans
 
+    def group_by_plan(self, axis: str, op: str, payload_bytes: int, root: int) -> dict[Plan, list[int]]:
+        """Return, for each algorithm of a collective, the ascending indices of the process groups that use it."""
+        key = (axis, op, payload_bytes, root)
+        if key not in self._users:
+            plans = self.select_plans(*key)
+            users = self._users[key] = {}
+            # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
+            distinct = {id(plan): plan for plan in plans}
+            by_identity = {identity: users.setdefault(plan, []) for identity, plan in distinct.items()}
+            for number, plan in enumerate(plans):
+                by_identity[id(plan)].append(number)
+        return self._users[key]
+
     def task_delays(self, task: GraphTask) -> Floats | None:
         """Return each process group's TCP slow-start delay for a collective in seconds, or None if none applies."""
         op = task.collective
@@ -81,10 +95,10 @@ class AlgorithmSelector:
         """Return each group's TCP slow-start delay in seconds, assuming that its connections were idle."""
         key = (axis, op, payload_bytes, root)
         if key not in self._slow_start_delays:
-            groups, plans = self.groups.index[axis], self.select_plans(*key)
+            groups = self.groups.index[axis]
             seconds = np.zeros(len(groups))
-            for plan in dict.fromkeys(plans) if self._network.first_window < np.inf and groups.shape[1] > 1 else ():
-                selected = np.array([chosen == plan for chosen in plans])
+            is_delayed = self._network.first_window < np.inf and groups.shape[1] > 1
+            for plan, selected in self.group_by_plan(*key).items() if is_delayed else ():
                 phases = plan.phases(op, payload_bytes, groups.shape[1], root)
                 seconds[selected] = tcp_slow_start.compute_collective_delays(
                     self._network.first_window, phases, self.route_cache, groups[selected]
@@ -107,22 +121,17 @@ class AlgorithmSelector:
         collective. The entry is None for a group whose algorithm is timed round by round.
         """
         key = (axis, op, payload_bytes, root)
-        if key not in self._tails:
-            self._tails[key] = self._compute_tails(*key)
-        return self._tails[key]
-
-    def _compute_tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
-        plans = self.select_plans(axis, op, payload_bytes, root)
-        tails: list[Route | None] = [None] * len(plans)
-        for plan in dict.fromkeys(plans):
-            groups = [group for group, chosen in zip(self.groups.by_axis[axis], plans, strict=True) if chosen == plan]
-            stream = plan.stream(op, payload_bytes, len(groups[0]), root) if len(groups[0]) > 1 else None
+        if key in self._tails:
+            return self._tails[key]
+        groups = self.groups.index[axis]
+        tails: dict[int, Route] = {}
+        for plan, selected in self.group_by_plan(*key).items():
+            stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
-                plan_tails = iter(self.load_cache.get_loads(groups, stream.edges).tails(stream))
-                tails = [
-                    next(plan_tails) if chosen == plan else tail for chosen, tail in zip(plans, tails, strict=True)
-                ]
-        return tuple(tails)
+                loads = self.load_cache.get_loads(groups[selected], stream.edges)
+                tails.update(zip(selected, loads.tails(stream), strict=True))
+        self._tails[key] = tuple(map(tails.get, range(len(groups))))
+        return self._tails[key]
 
     def uncontended_seconds(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
         """Return the duration of a collective algorithm for one group on an otherwise idle network."""

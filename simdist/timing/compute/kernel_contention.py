@@ -70,10 +70,10 @@ class ContentionModel:
         """Return a collective's shortest duration on an idle network, over one process group per algorithm in use."""
         key = (axis, op, payload_bytes, root)
         if key not in self._durations:
-            groups, plans = self._planner.groups.by_axis[axis], self._planner.select_plans(*key)
-            first = dict(zip(reversed(plans), reversed(groups), strict=True))
+            groups = self._planner.groups.by_axis[axis]
             self._durations[key] = min(
-                self._planner.uncontended_seconds(group, op, payload_bytes, root, plan) for plan, group in first.items()
+                self._planner.uncontended_seconds(groups[users[0]], op, payload_bytes, root, plan)
+                for plan, users in self._planner.group_by_plan(*key).items()
             )
         return self._durations[key]
 

@@ -21,6 +21,8 @@ from simdist.timing.graph.uniform_closed_form import WorkersDifferError, is_unif
 
 #: With more classes, arrays over all workers are used.
 MAX_CLASSES = 8
+#: The numbers of evaluated tasks at which to look for contention.
+_EARLY_CHECKS = (32, 128, 512)
 
 
 class _GroupClass(NamedTuple):
@@ -68,6 +70,9 @@ class ClassEvaluator:
             elif task.collective is None:
                 end = [start + duration for start, duration in zip(begin, durations, strict=True)]
             elif not self._time_collective(task, durations, begin, end):
+                return None
+            # Contention usually starts early, and the remaining tasks cannot undo it.
+            if len(ends) in _EARLY_CHECKS and not is_uncontended(self._uses, self._timer.num_links):
                 return None
             begins.append(begin)
             ends.append(end)

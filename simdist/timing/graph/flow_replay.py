@@ -212,20 +212,14 @@ def find_symmetry(
     algorithms: dict[str, list[list[tuple[int, Route | None]]]] = {
         axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }
-    numbers: dict[Plan, int] = {}
     uniform: dict[tuple[str, RankPairs], bool] = {}
     senders: dict[tuple[str, RankPairs], set[int]] = {}
     for key, task in collectives.items():
-        plans = planner.select_plans(*key)
-        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
-        distinct = {id(plan): plan for plan in plans}
-        number_of = {identity: numbers.setdefault(plan, len(numbers)) for identity, plan in distinct.items()}
-        chosen = [number_of[id(plan)] for plan in plans]
-        for entries, number, tail in zip(algorithms[key[0]], chosen, planner.stream_tails(*key), strict=True):
-            entries.append((number, tail))
-        for number in dict.fromkeys(chosen):
-            groups = {index for index, own in enumerate(chosen) if own == number}
-            _, rounds = build_task_rounds(task, planner, min(groups))
+        tails = planner.stream_tails(*key)
+        for number, groups in enumerate(planner.group_by_plan(*key).values()):
+            for group in groups:
+                algorithms[key[0]][group].append((number, tails[group]))
+            _, rounds = build_task_rounds(task, planner, groups[0])
             for pairs, is_even in list_patterns(rounds):
                 uniform[key[0], pairs] = uniform.get((key[0], pairs), True) and is_even
                 senders.setdefault((key[0], pairs), set()).update(groups)

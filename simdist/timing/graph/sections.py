@@ -74,14 +74,16 @@ def simulate_sections(
 ) -> TaskTimes | None:
     """Simulate the sections of a task graph between barriers one after another, and return the task times.
 
-    Returns None unless all workers finish each section but the last together, which guarantees that none of its traffic
-    is still in flight when the next one starts.
+    Returns None unless there are several sections, and all workers finish each but the last together. That guarantees
+    that none of a section's traffic is still in flight when the next one starts.
 
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
         run: simulates one section, given its graph, task durations and each worker's start time.
     """
+    if len(parts) < 2:
+        return None
     begins = []
     ends = []
     finish = lag
