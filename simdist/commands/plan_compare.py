@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -30,8 +32,6 @@ from simdist.commands.plan_summary import (
     round_size,
 )
 from simdist.commands.plan_tables import build_plan_tables
-from simdist.commands.report_command import print_notes
-from simdist.commands.report_real_size import print_comparison
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
@@ -62,7 +62,6 @@ from simdist.results.compare.margins import export_margin
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
-from simdist.results.reporting.real_size_report import write_real_size_report
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
@@ -109,6 +108,7 @@ def compare_command(
         )
     if study is not None and (study.exists() or study.suffix.lower() not in (".yaml", ".yml")):
         raise InputError(f"--study: got {str(study)!r}; expected the name of a new YAML file, such as study.yaml")
+    atexit.register(gc.freeze)  # Python would otherwise spend seconds at exit on collecting the task graphs
     folders, values = read_multipliers(multipliers)
     measured = compare(folders) if folders else None
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
@@ -146,12 +146,18 @@ def compare_command(
         if study is not None:
             _write_study(ranking, study)
         if ranking.real_size is not None:
+            # Importing Matplotlib earlier would delay the headline.
+            from simdist.results.reporting.real_size_report import write_real_size_report
+
             result["report"] = str(write_real_size_report(ranking.real_size, folder))
 
     if verbose:
         for table in build_plan_tables([(one.candidate.label, one.plan) for one in ranking.methods], console.width):
             Console().print(table)
     if ranking.real_size is not None:
+        from simdist.commands.report_command import print_notes
+        from simdist.commands.report_real_size import print_comparison
+
         print("\nThe ranking above is by time per token. With the token multipliers:")
         print_comparison(ranking.real_size)
         print_notes(ranking.real_size.notes)

@@ -42,6 +42,7 @@ from simdist.runs.replay.repeated_waves import count_waves, iter_compute_seconds
 from simdist.runs.timing_builders import build_compute, build_link_traffic
 from simdist.scenario import Scenario
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
+from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.shared_results import SharedResults
 from simdist.units import SECONDS_PER_DAY, format_days, format_size, format_time
 from simdist.workloads.workload import Task, Unit
@@ -167,6 +168,11 @@ class RunEstimate:
     def _all_ops(self) -> Sequence[StepOps]:
         """The operations that the memory estimate covers. :func:`plan` adds those of the start-up."""
         return self.ops
+
+    @cached_property
+    def _graphs(self) -> dict[StepOps, StepGraph]:
+        """The task graphs that have been built under the scenario's overlap policy. They hold on every network."""
+        return {}
 
     @property
     def step_range(self) -> tuple[float, float]:
@@ -370,8 +376,9 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         if startup
         else None,
     )
+    graphs = simulators.get_shared(scenario).graphs
     return replace_lazily(
-        estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed, _all_ops=ops
+        estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed, _all_ops=ops, _graphs=graphs
     )
 
 

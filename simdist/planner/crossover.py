@@ -31,7 +31,7 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
     if method.break_even_token_factor is None or not plan.memory.fits() or plan.scenario.network.trace is not None:
         return None
     target = plan.step_seconds * method.break_even_token_factor
-    shared = SharedResults()
+    shared = SharedResults(plan._graphs)
 
     def simulate(slowness: float) -> float:
         return retime_step(plan, scale_slow_links(plan.scenario, 1 / slowness), shared)

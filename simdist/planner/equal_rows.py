@@ -80,4 +80,4 @@ def _measure_link_use(estimate: RunEstimate) -> LinkUse:
     scenario = estimate.scenario
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
         return LinkUse()
-    return measure_link_use(estimate.ops, scenario.overlap, scenario.network)
+    return measure_link_use(estimate.ops, scenario.overlap, scenario.network, estimate._graphs)

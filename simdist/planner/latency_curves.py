@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from simdist.machine.forked_call import ForkedBatches
@@ -36,7 +37,7 @@ def scale_latency(scenario: Scenario, factor: float) -> Scenario:
 def start_latency_curves(methods: Sequence[RankedMethod]) -> list[Callable[[], dict[float, list[float]]]]:
     """Start :func:`trace_latencies` of each method on other cores, and return the functions that wait for them."""
     batches = ForkedBatches[dict[float, list[float]]]()
-    simulators = SimulatorCache(size=len(LATENCY_FACTORS))
+    simulators = SimulatorCache(size=len(LATENCY_FACTORS) * len(methods))
     waits = {}
     for first in (0, 1):
         for index in range(first, len(methods), 2):
@@ -60,7 +61,7 @@ def trace_latencies(method: RankedMethod, simulators: SimulatorCache) -> dict[fl
         if factor == 1 or estimate.bottleneck_bytes_per_step == 0:
             return known
         changed = scale_latency(estimate.scenario, factor)
-        shared = simulators.get_shared(changed)
+        shared = replace(simulators.get_shared(changed), graphs=estimate._graphs)
 
         def simulate(multiple: float) -> float:
             return retime_step(estimate, scale_slow_links(changed, multiple), shared)

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
+from simdist.machine.forked_call import start_forked
 from simdist.planner.candidates import BASELINE
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.memory import SAFETY_MARGIN
@@ -51,6 +52,8 @@ _OPTIONAL_KEYS = ("mesh.sharding", "mesh.tensor", "mesh.experts", "activation_ch
 MIN_GAIN = 1.02
 #: The number of dry runs to cache, because the searches for several methods try the same layouts.
 SEARCH_CACHE_SIZE = 32
+#: The :func:`_rank_layout` and the overrides of each layout. Unlike plans, these can be sent between processes.
+_ScoredLayouts = list[tuple[float, dict[str, Any]]]
 
 
 class LayoutSearch:
@@ -75,6 +78,7 @@ class LayoutSearch:
         is_guessed = scenario.compute.fuses_loss and not is_named
         self._any_loss = is_guessed and fits_unfused_loss(probe_memory(scenario, simulators), simulators)
         self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
+        self._started: dict[str, Callable[[], _ScoredLayouts]] = {}
 
     def plan_fastest(self, scenario: Scenario, max_slowdown: float = math.inf) -> tuple[RunEstimate, MemoryFit]:
         """Return the estimate in the fastest layout, and that layout. If none fits, return :func:`plan_in_memory`.
@@ -87,15 +91,21 @@ class LayoutSearch:
             return fit.plan, fit
         return plan_in_memory(scenario, self._simulators, max_slowdown)
 
+    def start_shared(self, scenario: Scenario) -> None:
+        """Start the search that :meth:`plan_shared` will need for a scenario on another core."""
+        replica = _select_replica(scenario)
+        self._started[repr(replica)] = start_forked(lambda: _score_layouts(self._rank_once(replica)))
+
     def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""
         # If a setting needs the other replicas, or the method rejects the shared layout, it gets a search of its own.
         with self.rejections.record({}):
             replica = _select_replica(scenario)
-            pending = list(self._rank_once(replica))
+            wait = self._started.pop(repr(replica), None)
+            pending = wait() if wait else _score_layouts(self._rank_once(replica))
             has_refitted = False
             while pending:
-                settings = pending.pop(0).settings
+                _, settings = pending.pop(0)
                 changed = change_plan(scenario, settings)
                 # A dry run of one step finds most layouts that lack memory, and costs far less than a whole period.
                 is_screened = settings and not has_refitted and changed.steps > 1
@@ -109,7 +119,8 @@ class LayoutSearch:
                     # The method keeps more state than AdamW, so add the smaller layouts that AdamW did not need.
                     has_refitted = True
                     mesh = _describe_mesh(replica, probe.scenario.mesh.tensor, probe.scenario.mesh.experts)
-                    pending = sorted([*pending, *self._time_mesh(replica, mesh, math.inf, probe)], key=_rank_layout)
+                    pending += _score_layouts(self._time_mesh(replica, mesh, math.inf, probe))
+                    pending.sort(key=lambda scored: scored[0])
         return self.plan_fastest(scenario)
 
     def _has_room(self, probe: MemoryProbe) -> bool:
@@ -261,6 +272,10 @@ def _is_changed(scenario: Scenario, key: str) -> bool:
 
 def _find_least_seconds(fits: Iterable[MemoryFit]) -> float:
     return min((fit.plan.step_seconds for fit in fits if fit.plan), default=math.inf)
+
+
+def _score_layouts(fits: Iterable[MemoryFit]) -> _ScoredLayouts:
+    return [(_rank_layout(fit), fit.settings) for fit in fits]
 
 
 def _rank_layout(fit: MemoryFit) -> float:

@@ -246,7 +246,8 @@ def rank_methods(
     scenario = override(scenario, precision)
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
-    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
+    search = LayoutSearch(base, given, simulators)
+    planner = EqualPlanner(search.plan_shared, simulators, given)
     rows: list[RankedMethod] = []
     analyses = ForkedBatches[_Analysis]()
     left_out: dict[str, str] = {}
@@ -273,10 +274,13 @@ def rank_methods(
 
     plain = plan(base, simulators)
     first, *others = list_candidates(base, plain.global_batch)
+    for candidate in (one for one in others if "mesh.stages" in one.settings):  # the slowest search by far
+        with suppress(InputError):  # its row reports the error
+            search.start_shared(vary_scenario(base, candidate.settings))
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(scenario, given)):
-        # Rows without a key need their own layout search, which is as slow as the analysis of the others.
+        # Rows without a key need their own layout search, during which the others can be analyzed.
         if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
             load_kernel_ahead(_REPLAYS_PER_PLAN)
             analyses.start()

@@ -28,7 +28,9 @@ def find(monkeypatch):
         memory = SimpleNamespace(fits=lambda: fits)
         method = SimpleNamespace(
             candidate=SimpleNamespace(label="method"),
-            plan=SimpleNamespace(scenario=scenario, memory=memory, step_seconds=step, utilisation=0.5 / step),
+            plan=SimpleNamespace(
+                scenario=scenario, memory=memory, step_seconds=step, utilisation=0.5 / step, _graphs={}
+            ),
             curve={rate: 0.5 / seconds(rate) for rate in rates},
             break_even_token_factor=alone and alone / step,
         )

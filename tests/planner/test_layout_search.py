@@ -1,8 +1,10 @@
 """The search for the fastest layout, and the bytes of a ranking's rows on the slow link."""
 
 import json
+import pickle
 import shlex
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from typer.testing import CliRunner
@@ -10,6 +12,7 @@ from typer.testing import CliRunner
 from simdist.commands.cli import app
 from simdist.commands.plan_summary import describe_factor_padding
 from simdist.errors import InputError
+from simdist.planner import layout_search
 from simdist.planner.candidates import CANDIDATES, select_precision
 from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.layout_search import MIN_GAIN, LayoutSearch
@@ -98,6 +101,20 @@ def test_a_method_with_more_state_gets_the_layout_of_its_own_search():
     shared, fit = LayoutSearch(diloco, ["mesh.tensor"], CACHE).plan_shared(diloco)
     assert shared.scenario.mesh.sharding != adamw.scenario.mesh.sharding
     assert fit.settings == search(diloco, ["mesh.tensor"])[1].settings
+
+
+def test_a_search_that_was_started_ahead_gives_the_same_layout_and_is_not_repeated(monkeypatch):
+    def finish_at_once(function):
+        return partial(pickle.loads, pickle.dumps(function()))
+
+    monkeypatch.setattr(layout_search, "start_forked", finish_at_once)
+    scenario = build_scenario({"workload.context": 128, "accumulate": 2}, sites=2)
+    searches = LayoutSearch(scenario, ["mesh.tensor"], CACHE)
+    _, expected = searches.plan_shared(scenario)
+    searches.start_shared(scenario)
+    monkeypatch.delattr(LayoutSearch, "_rank_once")
+    _, fit = searches.plan_shared(scenario)
+    assert fit.settings == expected.settings != {}
 
 
 def test_a_layout_relies_on_a_fused_loss_only_if_the_software_is_named():

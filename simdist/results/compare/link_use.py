@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, TypeGuard
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
@@ -67,11 +67,17 @@ def may_share_connections(given: Collection[str]) -> bool:
     return not is_declared(given, ("network.window", CONNECTIONS_KEY))
 
 
-def measure_link_use(steps: Sequence[StepOps], overlap: Overlap, network: LinkSettings) -> LinkUse:
-    """Return the link use in the second half of a worker's steps, which excludes a method's start-up."""
+def measure_link_use(
+    steps: Sequence[StepOps], overlap: Overlap, network: LinkSettings, known: Mapping[StepOps, StepGraph] = {}
+) -> LinkUse:
+    """Return the link use in the second half of a worker's steps, which excludes a method's start-up.
+
+    Args:
+        known: task graphs that ``overlap`` has already built.
+    """
     distinct = {id(step): step for step in steps[len(steps) // 2 :]}.values()
     sending = (step for step in distinct if any(_count_bytes(op) for wave in step for op in wave))
-    graphs = [overlap.graph(step) for step, _ in zip(sending, range(_MAX_STEPS), strict=False)]
+    graphs = [known.get(step) or overlap.graph(step) for step, _ in zip(sending, range(_MAX_STEPS), strict=False)]
     if not graphs:
         return LinkUse()
     total = sum(_count_task_bytes(task) for graph in graphs for task in graph.tasks)
