@@ -2,11 +2,14 @@
 
 import json
 
+import pandas as pd
 import pytest
 
 import simdist
-from analysis.findings.ladder import train
+from analysis.findings.ladder import outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
+from simdist.results.compare.comparison import compare
+from simdist.results.compare.token_multipliers import measure_token_multipliers
 from simdist.results.io.tuning_file import read_tunings
 
 
@@ -45,3 +48,28 @@ def test_training_in_parts_gives_the_trials_and_losses_of_the_whole_study(tmp_pa
     monkeypatch.setattr(simdist, "study", pytest.fail)
     train.train_ladder(study, tmp_path, [0, 1], ["SGD"])
     assert train.read_rows(tmp_path / "losses.csv") == stored
+
+
+def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
+    rates = {"baseline": 0.02, "slower": 0.015, "never": 0.001, "at once": 0.1}
+    study = StudySettings(
+        name="multipliers",
+        base=Scenario.from_dict(
+            {"steps": 4, "workload": {"name": "teacher", "batch": 32}, "optimizer": {"name": "sgd", "lr": 0.02}}
+        ),
+        methods={label: {"optimizer": {"name": "sgd", "lr": rate}} for label, rate in rates.items()},
+        seeds=(0,),
+        budgets=(0.5, 1, 2),
+    )
+    runs = simdist.study(study, out=tmp_path, progress=False)
+    rows = [(run.settings["label"], 0, run.settings["steps"], run.summary["final_val_loss"]) for run in runs]
+    losses = pd.DataFrame(sorted(rows), columns=["method", "seed", "steps", "val_loss"])
+    expected = measure_token_multipliers(compare([tmp_path]))
+
+    found = outcomes.measure_multipliers(losses, study)
+
+    assert [multiplier.bound for multiplier in found.values()] == [None, "lower", "upper"]
+    for label, multiplier in found.items():
+        assert multiplier.text == expected[label].text
+        assert multiplier.band == pytest.approx(expected[label].band)
+    assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
