@@ -55,7 +55,7 @@ def register_script(path: Path) -> None:
 
 
 def _find_script_siblings() -> dict[str, Path]:
-    """Return the names and files of the modules that were imported from a registered script's folder."""
+    """Map module name to file for the modules imported from the folder of a script that called ``simdist.main``."""
     found = {}
     for folder in _script_folders:
         local = {entry.stem for entry in folder.iterdir()} - {"simdist", MAIN}
@@ -108,10 +108,9 @@ def load_file(path: Path) -> ModuleType:
 
 
 def reject_during_import(what: str) -> None:
-    """Reject an API call made while simdist imports a user file, because every import would repeat the call.
+    """Raise InputError if simdist is importing a user's file, because every import would repeat the call ``what``.
 
-    Raises:
-        InputError: if a user file is being imported.
+    ``what`` names the API call in the error message, such as ``simdist.run()``.
     """
     if _importing:
         raise InputError(
@@ -135,7 +134,7 @@ def find_loaded_files() -> dict[str, ModuleType]:
 
 
 def hash_loaded_files() -> dict[str, str]:
-    """Return the current SHA-256 of each user file that this process imported by path."""
+    """Map the path of each non-empty user file that this process imported by path to its current SHA-256 digest."""
     files = {path: Path(path).read_bytes() for path in sorted(find_loaded_files()) if Path(path).is_file()}
     return {path: hashlib.sha256(text).hexdigest() for path, text in files.items() if text}
 
@@ -154,8 +153,7 @@ _CALL = re.compile(r"(?P<name>[^()]+?)\s*\((?P<args>.*)\)")
 def parse_call(kind: str, text: str) -> tuple[str, dict[str, str]]:
     """Parse ``name(key=value, ...)`` into the name and its arguments, leaving the values as strings.
 
-    Raises:
-        InputError: if an argument is not of the form ``key=value``.
+    An argument that is not ``key=value`` raises InputError, whose message calls ``text`` a ``kind``, such as "codec".
 
     >>> parse_call("codec", "int8(bucket=256)"), parse_call("codec", "fp32")
     (('int8', {'bucket': '256'}), ('fp32', {}))
@@ -189,10 +187,10 @@ def to_absolute_import_path(name: str) -> str:
 
 
 class Registry(Generic[T]):
-    """A mapping from names to classes or values of one kind, in registration order, then the contributed ones.
+    """A mapping from names to the classes or values of one ``kind`` of component, such as ``"optimizer"``.
 
-    Args:
-        usage: what an entry is and where it belongs, for the error when its name is given as another kind.
+    Names are listed in registration order, followed by those in :mod:`simdist.contrib`. ``usage`` says what an entry is
+    and which setting takes it; it is shown as a hint if a user looks up the entry's name in another registry.
     """
 
     def __init__(self, kind: str, usage: str = "") -> None:
@@ -204,7 +202,7 @@ class Registry(Generic[T]):
         self._declared: dict[str, str] = {}
 
     def declare_lazily(self, paths: Mapping[str, str]) -> None:
-        """List built-in entries by their import paths, so that a run imports only those that it uses."""
+        """Add built-in entries that are imported on first use; ``paths`` maps each name to its ``module:Name``."""
         self._declared.update(paths)
 
     def register(self, name: str) -> Callable[[EntryT], EntryT]:
@@ -229,16 +227,15 @@ class Registry(Generic[T]):
         return ((name, self.get(name)) for name in self.names())
 
     def find_name(self, entry: object) -> str | None:
-        """Return the name of a class, or None if it has none, without importing the other entries."""
+        """Return the name under which ``entry`` is registered, or None, without importing the other entries."""
         path = f"{entry.__module__}:{getattr(entry, '__qualname__', '')}"
         names = [*self._entries, *(name for name, known in self._contributed.items() if known == path)]
         return next((name for name in names if self.get(name) is entry), None)
 
     def get(self, name: str) -> T:
-        """Return the entry for a name, importing ``module:Name`` or ``file.py:Name`` if the code is trusted.
+        """Return the object registered as ``name``, or import it if ``name`` is ``module:Name`` or ``file.py:Name``.
 
-        Raises:
-            InputError: if the name is unknown or the import fails.
+        Raises InputError if the name is unknown, or if the import fails or is blocked as untrusted code.
         """
         if not isinstance(name, str):
             raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self.names())}")
@@ -302,10 +299,9 @@ def _torch_install_hint(error: Exception) -> str:
 
 
 def collect_notebook_definitions(data: Any) -> dict[str, Any]:
-    """Return the notebook definitions that plain data refers to, by name, for sending to other processes.
+    """Return the notebook's classes and functions that ``data`` refers to, by name, for sending to other processes.
 
-    Raises:
-        InputError: if a name is not defined in the notebook.
+    ``data`` is nested dicts and lists, searched for ``__main__:Name`` strings. An undefined name raises InputError.
     """
     if isinstance(data, str):
         name = data.partition("(")[0].removeprefix(f"{MAIN}:")
@@ -315,12 +311,15 @@ def collect_notebook_definitions(data: Any) -> dict[str, Any]:
 
 
 def register_notebook_definitions(definitions: Mapping[str, Any]) -> None:
-    """Register notebook definitions received from another process, so that ``__main__:Name`` resolves here."""
+    """Register a notebook's classes and functions, sent by another process, so that ``__main__:Name`` resolves here."""
     _arrived.update(definitions)
 
 
 def _get_notebook_definition(kind: str, name: str) -> Any:
-    """Look up a definition from a notebook or console without importing anything."""
+    """Return the class or function ``name`` that a notebook or console defined, without importing anything.
+
+    If there is none, raise InputError, whose message calls it a ``kind``, such as "optimizer".
+    """
     definition = _arrived.get(name) if find_main_file() else getattr(sys.modules[MAIN], name, None)
     if getattr(definition, "__module__", None) == MAIN:
         return definition
@@ -332,7 +331,7 @@ def _get_notebook_definition(kind: str, name: str) -> Any:
 
 
 def get_import_path(obj: Any) -> str:
-    """Return the import path under which a scenario file stores a user-defined class or function."""
+    """Return the ``module:Name`` or ``file.py:Name`` string by which saved settings refer to a class or function."""
     module, name = obj.__module__, obj.__qualname__
     file = find_main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
     if module.startswith(USER_MODULE_PREFIX):
@@ -349,7 +348,10 @@ def get_doc_summary(obj: Any) -> str:
 
 
 def export_lazily(package: str, paths: Iterable[str]) -> None:
-    """Serve each ``module:Name`` in ``paths``, and the package's modules, as its attributes, and extend ``__all__``."""
+    """Give ``package`` attributes that are imported on first access: its submodules and the objects in ``paths``.
+
+    Each path has the form ``module:Name``, and ``Name`` is also added to the package's ``__all__``.
+    """
     namespace = vars(sys.modules[package])
     path_of = {path.partition(":")[2]: path for path in paths}
     namespace["__all__"] = sorted({*namespace["__all__"], *path_of})

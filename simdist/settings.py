@@ -40,7 +40,7 @@ def is_built_in(component: object) -> bool:
 
 
 def declares(component: object, flag: str) -> bool:
-    """Return whether ``component``'s attribute named ``flag`` is true and can be trusted.
+    """Return whether ``component``'s attribute named ``flag`` is true and, in a user's class, not inherited.
 
     A user's subclass may break what its base class promises, so it must set the attribute in its own class body.
     """

@@ -2,7 +2,7 @@
 
 Requests are immutable values. A worker suspends with a *wave*, a tuple of requests that are in flight concurrently, and
 is resumed with one result per request. All dimension indices are negative, so that the same program also runs on the
-stacked engine, whose tensors have leading worker axes.
+engine that batches all workers' tensors as ``[replicas, shards, ...]``. An *engine* is the loop that runs the workers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from simdist.program.transfer_labels import Label
 
 
 class AxisLike(Protocol):
-    """The part of a mesh axis that an engine needs to execute a collective."""
+    """The name and size of a device mesh dimension, which identify the process group of a collective."""
 
     @property
     def name(self) -> str:
@@ -28,7 +28,10 @@ class AxisLike(Protocol):
 
 
 def takes_one_hop(axis: AxisLike, label: Label) -> bool:
-    """Return whether a reduction on ``axis`` is an exchange of whole payloads, which two ranks do at no extra cost."""
+    """Return whether an all-reduce on the process group ``axis`` runs as one swap of whole tensors between two ranks.
+
+    That sends no extra bytes. It applies to two data-parallel replicas, if ``label.options.one_hop`` is set.
+    """
     return label.options.one_hop and axis.size == 2 and parse_axis(axis.name)[0] == "replicas"
 
 
@@ -36,7 +39,8 @@ def takes_one_hop(axis: AxisLike, label: Label) -> bool:
 class Reduce:
     """An all-reduce request: every rank receives the sum or mean of all ranks' tensors.
 
-    ``gradients`` gives the size and ready time of each gradient packed in the tensor, if they may be sent separately.
+    If ``tensor`` concatenates gradients that may be sent in separate DDP buckets, ``gradients`` gives each one's number
+    of elements and the point in the backward pass at which it is ready. Otherwise it is empty.
     """
 
     axis: AxisLike
@@ -69,10 +73,7 @@ class ReduceScatter:
 
 @dataclass(frozen=True, eq=False)
 class AllToAll:
-    """An all-to-all request.
-
-    Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim``.
-    """
+    """An all-to-all request: rank i receives every rank's chunk i of ``split_dim``, concatenated on ``concat_dim``."""
 
     axis: AxisLike
     tensor: Any
@@ -120,10 +121,11 @@ class Receive:
 
 @dataclass(frozen=True, eq=False)
 class Compute:
-    """A request to simulate ``flops`` operations that read and write ``memory_bytes`` bytes.
+    """A request to spend the simulated time of ``flops`` FLOPs and ``memory_bytes`` of memory reads and writes.
 
-    ``work`` is the kind of arithmetic, ``format`` the matmul dtype, ``kernels`` the number of kernel launches and
-    ``numbers`` the number of elements compressed. A forward or backward pass also has its ``operators``.
+    ``what`` names the operation. ``work`` is the kind of arithmetic, such as ``elementwise``, ``format`` the matmul
+    dtype, ``kernels`` the number of kernel launches and ``numbers`` the number of elements compressed, if any. For a
+    forward or backward pass, ``operators`` holds the FLOP, element and kernel counts of its matmuls and attention.
     """
 
     flops: float
@@ -146,7 +148,11 @@ class Sleep:
 
 @dataclass(frozen=True, eq=False)
 class HandleEvent:
-    """A point in the life of a non-blocking transfer (see :class:`simdist.communication.descriptors.HandleOp`)."""
+    """A marker in a worker's operations for the non-blocking (``async_op=True``) transfer that ``tag`` identifies.
+
+    ``action`` is ``begin`` before the transfer's collectives, ``detach`` after them, or ``wait`` to block until they
+    end. It is logged as a :class:`simdist.communication.descriptors.HandleOp`.
+    """
 
     action: str
     tag: int
@@ -163,9 +169,9 @@ class Message:
 
 
 class Offer:
-    """Base class for work that a worker offers to its engine in place of a wave (see :mod:`simdist.program.offers`).
+    """Base class for work, such as a backward pass, that a worker asks the simulator to do once for many workers.
 
-    The engine answers with ``(result,)``, or with None to decline.
+    The reply is ``(result,)``, or None if the worker must do the work itself (see :mod:`simdist.program.offers`).
     """
 
 

@@ -35,7 +35,7 @@ class ExchangeOptions(NamedTuple):
 
     Attributes:
         one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
-        sends_padding: Whether the all-zero matrices that pad a stack of same-shaped parameters are sent too.
+        sends_padding: Whether to send the zero matrices that pad a batch of weights to divide evenly among ranks.
     """
 
     one_hop: bool = False
@@ -58,7 +58,7 @@ class Label:
         encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
         method: Name of the run's optimizer, if it issued the operation; used to look up measured compute times.
-        options: How replicas exchange their messages.
+        options: Whether two replicas swap tensors instead of all-reducing them, and whether zero padding is sent.
         scope: The parameters that the operation works on, or None if it may depend on all earlier operations.
     """
 

@@ -34,7 +34,7 @@ class Worker:
         count: Total number of workers (the world size).
         mesh: The worker's process groups, by mesh axis (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
-        dealer: The original FSDP process group, after :meth:`with_whole_matrices` has given ``mesh.shards`` size one.
+        dealer: The FSDP process group, if :meth:`with_whole_matrices` has set ``mesh.shards`` to size one; else None.
         peers: The global rank of each peer index that :meth:`send` and :meth:`receive` take, or None if they are equal.
         pipeline: The global rank of this worker's counterpart in each pipeline stage. Set by :meth:`within_stage`.
     """
@@ -95,7 +95,7 @@ class Worker:
         return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)
 
     def measuring(self, now: bool) -> Worker:
-        """Return a copy with ``measures`` set to ``now``: whether optimizers log diagnostic statistics in this step."""
+        """Return a copy of the worker on which optimizers log diagnostic statistics only if ``now`` is true."""
         return replace(self, measures=now)
 
     def observe(self, **values: Any) -> None:
@@ -203,7 +203,7 @@ class Worker:
 
         Args:
             what: Human-readable name of the operation.
-            work: Kind of arithmetic, such as ``products`` or ``elementwise``, which selects the device throughput.
+            work: Kind of arithmetic, such as ``products`` (matmuls) or ``elementwise``; selects the device throughput.
             format: The dtype of the matmul operands.
             kernels: Number of kernel launches, for kernels that may be too small to hide the launch overhead.
             numbers: Number of elements compressed, for compression work.

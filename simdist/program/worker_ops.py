@@ -22,7 +22,7 @@ UsageHint: TypeAlias = Reduce | ReduceScatter | Literal["own"] | None
 
 
 class Gradients(Protocol):
-    """The gradients, loss and buffers from one worker's backward pass, which an engine may compute only on demand."""
+    """The gradients, loss and model buffers from one worker's backward pass, which may be computed lazily."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
         """Return the gradients flattened into one tensor by ``pack``, or a lazy placeholder to pass to a collective.
@@ -38,14 +38,14 @@ class Gradients(Protocol):
         """
 
     def buffers(self) -> Params:
-        """Return this worker's updated model buffers. Must be called after all calls to :meth:`packed`."""
+        """Return the model buffers that forward updated. Call it after reading all gradients with :meth:`packed`."""
 
     def release(self) -> None:
-        """Free the per-parameter gradients to save memory. :meth:`packed` must not be called afterwards."""
+        """Free the per-parameter gradients to save memory. They can then no longer be read with :meth:`packed`."""
 
 
 class WorkerOps(ABC):
-    """A worker's operations without communication, such as forward and backward, as each engine implements them."""
+    """Interface for a simulated rank's operations that need no communication, such as forward and backward."""
 
     #: Which work a worker first asks the engine to share among workers (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
@@ -68,7 +68,7 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Return ``params`` in the model's own shapes, without the leading ``[1, 1]`` that batching workers adds."""
+        """Return ``params`` without the leading size-1 replica and shard dimensions added if workers run as a batch."""
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:

@@ -37,7 +37,7 @@ _PROGRESS_FILE = ".progress.json"
 
 
 class ProgressRow(FileSchema):
-    """The columns of a ``steps.parquet`` row that the progress file stores."""
+    """One training step's metrics, as stored in the ``.progress.json`` file that is used to monitor a run."""
 
     step: Count
     train_loss: float | None = None
@@ -47,19 +47,15 @@ class ProgressRow(FileSchema):
 
 
 class ProgressSchema(FileSchema):
-    """Schema of the progress file: evenly spaced rows of the run so far, always including the latest."""
+    """Schema of ``.progress.json``: the metrics of evenly spaced training steps so far, always including the latest."""
 
     rows: list[ProgressRow] = Field(min_length=1)
 
 
 def write_progress(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Write the progress file of a run.
+    """Write a sample of ``rows``, the metrics of every step so far, to ``.progress.json`` in the run's ``folder``.
 
-    Args:
-        rows: all ``steps.parquet`` rows so far.
-
-    Raises:
-        OSError: if the file cannot be written.
+    Other processes read that file to monitor the run. Raises OSError if it cannot be written.
     """
     sampled = rows[:: -(-len(rows) // MAX_PROGRESS_ROWS)]
     records = [{name: row[name] for name in ProgressRow.model_fields} for row in (*sampled, rows[-1])]
@@ -70,7 +66,7 @@ def write_progress(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
 
 
 def delete_progress(folder: Path) -> None:
-    """Delete the progress file once the run's tables have been written."""
+    """Delete the live monitoring file, ``.progress.json``, from a run's ``folder`` once its results are written."""
     (folder / _PROGRESS_FILE).unlink(missing_ok=True)
 
 
@@ -81,7 +77,7 @@ class RunStatus:
     Attributes:
         name: the run folder, relative to the monitored path.
         status: ``begins`` (starting), ``runs`` (running), or the status in ``summary.json``.
-        step, steps: the latest step and the total number of steps, which is 0 while a launched script runs.
+        step, steps: the latest step and the total number of steps, which is 0 while ``simdist launch`` runs a script.
         losses: training losses at evenly spaced steps; only the final loss once the run has ended.
         simulated_seconds, sent_bytes: totals so far; bytes are summed over all workers.
         step_seconds: recent wall-clock time per step; NaN if unknown.
@@ -103,11 +99,7 @@ class RunStatus:
         return self.status not in ("runs", "begins")
 
     def seconds_left(self, now: float) -> float:
-        """Estimate the remaining wall-clock seconds from the recent step time; NaN if that is unknown.
-
-        Args:
-            now: the current Unix time.
-        """
+        """Estimate the wall-clock seconds left at Unix time ``now`` from the recent step time; 0 if that is unknown."""
         return 0.0 if self.ended else max(0.0, (self.steps - self.step) * self.step_seconds - (now - self.heard))
 
 
@@ -163,16 +155,11 @@ def _total_steps(folder: Path) -> int:
 
 
 def count_expected_runs(path: Path, runs: Sequence[RunStatus]) -> float:
-    """Return the number of runs that a sweep or study folder will hold when complete.
+    """Return the number of training runs that the folder ``path`` will hold when its sweep or study is complete.
 
-    Args:
-        runs: the runs already in the folder, from which a study's tuning trials are counted once its final runs start.
-
-    Returns:
-        The count; infinity for a study or tuning whose count is not yet known; 0 for any other folder.
-
-    Raises:
-        InputError: if ``sweep.yaml`` is damaged.
+    A sweep is a grid of runs. A study tunes hyperparameters and then runs a final sweep; its tuning trials are counted
+    from ``runs``, the runs already in the folder. Returns infinity for a study or hyperparameter search whose count is
+    not yet known, and 0 for any other kind of folder. Raises InputError if ``sweep.yaml`` is damaged.
     """
     for prefix in ("", "runs/"):
         if (path / prefix / "sweep.yaml").is_file():

@@ -117,7 +117,7 @@ class RunCheckpointer:
         """Return the newest checkpoint from which the training ``job`` can resume, or None. Corrupt ones are skipped.
 
         Raises:
-            InputError: if the checkpoint belongs to a different scenario. The message lists the differences.
+            InputError: if the checkpoint was saved with incompatible settings. The message lists the differences.
         """
         checkpoint = self._checkpoints.latest(self._log)
         self.changed_files = []

@@ -336,7 +336,7 @@ def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool
 
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Raise InputError if the optimizer cannot handle a weight matrix in ``units`` as the scenario's mesh shards it."""
+    """Raise InputError if the optimizer cannot handle a weight matrix of the FSDP ``units`` once it is sharded."""
     mesh = scenario.mesh.shape.per_stage
     rule = scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):

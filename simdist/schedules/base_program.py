@@ -19,8 +19,9 @@ from simdist.program.program import Donation, Program, Report
 class ReplicaProgram(Program):
     """Base class for a rank's training loop: each step trains its model replica, synchronizes, and validates if due.
 
-    ``job`` describes the whole run. If replicas take local steps, ``replica_job`` describes the ranks that share an
-    optimizer step. The loop's state is a :class:`WorkerState`, or a named tuple with one in the field ``trained``.
+    ``job`` holds the run's model, mesh and optimizer settings. If replicas take local steps, as in local SGD,
+    ``replica_job`` holds those for the ranks that share an optimizer step. The loop's state is a :class:`WorkerState`
+    (parameter shards, optimizer states and buffers), or a named tuple with one in the field ``trained``.
     """
 
     #: Whether each replica trains its own parameters, whose mean is the model.
@@ -58,13 +59,13 @@ class ReplicaProgram(Program):
         return await self.replica.start(worker.within("shards") if self.differs else worker)
 
     async def train(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
-        """Run one training step of the worker's replica."""
+        """Run forward, backward and the optimizer on this rank; return (its new training state, the step's metrics)."""
         trainer = worker.within("shards") if self.differs else worker
         trained, report = await self.replica.train(trainer, self.get_trained(state), step)
         return _replace_trained(state, trained), report
 
     async def synchronize(self, worker: Worker, state: Any, step: int) -> Any:
-        """Synchronize replicas after the optimizer step; return ``state`` itself if the parameters are unchanged."""
+        """Synchronize replicas after the optimizer step; return the new state, or ``state`` if no parameter changed."""
         return state
 
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
@@ -77,9 +78,8 @@ class ReplicaProgram(Program):
     ) -> tuple[Any, Report]:
         """End a training step: return its state and its metrics ``report``, with validation results if they are due.
 
-        Args:
-            before: The state before the step, if the parameters changed after the optimizer step. The weight average is
-                then recomputed with the changed parameters.
+        If the parameters changed after the optimizer step, such as by averaging replicas, pass the state from before
+        the step as ``before``. The EMA or SWA average of the weights is then recomputed with the changed parameters.
         """
         if before is not None:
             trained = self.get_trained(state)
@@ -92,7 +92,10 @@ class ReplicaProgram(Program):
         return state, report
 
     async def evaluate(self, worker: Worker, state: Any) -> Report:
-        """Return the validation metrics; if replicas differ, those of their mean, of each, or both, as configured."""
+        """Return the model's validation metrics by name, given this rank's training ``state``.
+
+        If replicas have different weights, the settings select whether to evaluate their mean, each replica, or both.
+        """
         if self.differs:
             return await self.replica.losses(worker, await self.gather_model(worker, state), self.get_trained(state))
         return await self.replica.score_state(worker, self.get_trained(state))

@@ -86,10 +86,8 @@ def atomic_folder(path: Path) -> Iterator[Path]:
 def atomic_file_set(folder: Path, last: str) -> Iterator[Path]:
     """Yield an empty temporary folder whose files are moved into ``folder`` on success.
 
-    If the block raises, no file in ``folder`` is replaced.
-
-    Args:
-        last: the file that marks the set as complete. It is deleted first and moved into place last.
+    If the ``with`` body raises, no file in ``folder`` is replaced. ``last`` names the file whose presence marks the set
+    as complete: its old version is deleted before any file is moved, and its new version is moved last.
     """
     draft = folder / TEMP_SUFFIX
     remove_path(draft)

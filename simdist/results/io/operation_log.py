@@ -6,8 +6,8 @@ of operations that a worker issues together). A wave is stored as ``null`` if it
 the preceding structure.
 
 For asynchronous runs, ``waves`` lists the distinct waves, and ``workers`` holds each worker's wave indices and step
-reports. For a launched script, ``steps`` lists the wave indices of the distinct steps, and each worker has indices into
-``steps`` instead.
+metrics. For a user's script run by ``simdist launch``, ``steps`` lists the wave indices of the distinct steps, and each
+worker has indices into ``steps`` instead.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
 
 
 def parse_event_log(data: Any) -> EventLog:
-    """Invert :func:`serialize_event_log`; raise ValueError, KeyError or TypeError if the JSON ``data`` is invalid."""
+    """Rebuild the log of each worker's operations from JSON; raise ValueError, KeyError or TypeError if invalid."""
     waves = list(map(parse_wave, data["waves"]))
     workers = data["workers"]
     for op in (op for wave in waves for op in wave):

@@ -127,7 +127,7 @@ class PerfettoTrace:
             self.add_event(event.op, event.members, start, event.end, **args)
 
     def _select_stages(self, mesh: MeshShape, steps: int) -> None:
-        """Choose the workers to draw so that they form whole pipelines; note that ``steps`` steps are drawn in full."""
+        """Choose the workers to draw so that they form whole pipelines; store ``steps``, the number of steps traced."""
         pipelines = mesh.list_groups("stages")[: max(1, MAX_TRACE_WORKERS // mesh.stages)]
         axes = [axis for axis in ("replicas", "stages", "shards", "tensor") if mesh.size(axis) > 1]
         self._pipeline = {"workers": pipelines[0], "steps": steps}

@@ -21,14 +21,11 @@ from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress
 
 @dataclass(frozen=True, eq=False)
 class GroupDurations:
-    """Duration and link usage of one collective, for each process group of a mesh axis.
+    """Duration and network link usage of one collective, for each process group of a mesh axis.
 
-    Attributes:
-        seconds: duration for each group.
-        disjoint: whether no two groups share a link. If so, the durations hold for any start times; otherwise they hold
-            only if all groups start together.
-        links: sorted indices of the links that each group uses.
-        all_links: sorted indices of the links that any group uses.
+    ``seconds`` is each group's duration. ``links`` holds the sorted indices of the links that each group uses, and
+    ``all_links`` their sorted union. ``disjoint`` is true if no two groups share a link. The durations then hold for
+    any start times; otherwise they hold only if all groups start together.
     """
 
     seconds: Floats
@@ -50,14 +47,10 @@ SharedDurations: TypeAlias = "dict[tuple[str, str, int, int], tuple[GroupDuratio
 
 
 class CollectiveTimer:
-    """Calculator of closed-form collective durations, cached if link capacities are constant.
+    """Calculator of closed-form collective durations on ``network``, cached if link bandwidths are constant.
 
-    Attributes:
-        planner: selects the collective algorithm of each process group.
-
-    Args:
-        network: routes and links between the workers.
-        shared: results from networks that differ from this one only in their link capacities.
+    ``planner`` selects each process group's collective algorithm, such as a ring. ``shared`` is an optional cache of
+    durations, shared with the timers of networks that differ from this one only in their link bandwidths.
     """
 
     _MAX_CACHED = 16384
@@ -75,20 +68,21 @@ class CollectiveTimer:
     def compute_durations(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupDurations | None:
-        """Return one collective's duration in each process group, or None if it needs an event simulation.
+        """Return the seconds that the collective ``op`` takes in each process group of the mesh dimension ``axis``.
 
-        That is the case if groups share links and either do not progress identically or link capacities vary.
-
-        Args:
-            starts: start time of each group, in seconds after ``clock``.
-            clock: absolute simulated time; only matters if link capacities vary over time.
+        ``payload_bytes`` is the full buffer's size, and ``root`` a broadcast's source rank. Group i starts at
+        ``clock + starts[i]`` simulated seconds, which matters only if bandwidths vary over time. Returns None if an
+        event simulation is needed: groups share links, and either they do not progress identically or bandwidths vary.
         """
         if self._network.varies:
             return self._on_varying_links(axis, op, payload_bytes, root, starts, clock)
         return self.compute_constant_durations(axis, op, payload_bytes, root)
 
     def compute_constant_durations(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:
-        """Return the result of :meth:`compute_durations` for a network whose link capacities are constant."""
+        """Return the seconds of collective ``op`` in each process group of mesh axis ``axis``, at constant bandwidths.
+
+        ``root`` is a broadcast's source rank. Returns None if groups share links and do not progress identically.
+        """
         key = (axis, op, payload_bytes, root)
         if key not in self._times:
             if len(self._times) >= self._MAX_CACHED:
@@ -97,7 +91,11 @@ class CollectiveTimer:
         return self._times[key]
 
     def describe_conditions(self, axis: str, op: str, payload_bytes: int, root: int) -> Hashable:
-        """Return all that constant link capacities decide about a collective, whatever other traffic it meets."""
+        """Return a cache key for the collective ``op``: each process group's algorithm and its links' bandwidths.
+
+        Networks that differ only in their constant bandwidths treat the collective alike if their keys are equal, even
+        under competing traffic. ``axis`` is the mesh dimension, and ``root`` the source rank of a broadcast.
+        """
         key = (axis, op, payload_bytes, root)
         durations = self.compute_constant_durations(*key)
         capacities = self._network.capacities
@@ -105,7 +103,7 @@ class CollectiveTimer:
         return *((plan, *users) for plan, users in self.planner.group_by_plan(*key).items()), used.tobytes()
 
     def _reuse_or_compute(self, key: tuple[str, str, int, int]) -> GroupDurations | None:
-        """Return the durations from an earlier network if the collective's links are unchanged, or compute them."""
+        """Time ``key`` (mesh axis, op, bytes, root), reusing a prior network's result if its links are unchanged."""
         if self._shared is None:
             return self._on_constant_links(*key)
         plans = self.planner.group_by_plan(*key)
@@ -148,7 +146,10 @@ class CollectiveTimer:
     def _on_varying_links(
         self, axis: str, op: str, payload_bytes: int, root: int, starts: Floats, clock: float
     ) -> GroupDurations | None:
-        """Time a collective on links whose capacities vary over time; return None if process groups share a link."""
+        """Return a collective's seconds per process group under time-varying bandwidths; None if groups share a link.
+
+        Group i of the mesh dimension ``axis`` starts at the simulated time ``clock + starts[i]``, in seconds.
+        """
         groups = self.planner.groups.by_axis[axis]
         plans = self.planner.select_plans(axis, op, payload_bytes, root)
         rounds = [build_timed_rounds(plan, op, payload_bytes, len(groups[0]), root) for plan in plans]

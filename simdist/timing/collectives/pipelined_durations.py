@@ -25,7 +25,10 @@ from simdist.timing.collectives.route_sets import Index
 
 
 def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
-    """Return a collective's messages as (messages, repeats) rounds; a fully pipelined algorithm has one round."""
+    """Return the messages with which the algorithm ``plan`` runs the collective ``op`` on ``members`` ranks.
+
+    Each round is ``(((sender, receiver, bytes), ...), repeat count)``. A fully pipelined algorithm has one round.
+    """
     stream = plan.stream(op, payload_bytes, members, root) if members > 1 else None
     if stream is None:
         return plan.rounds(op, payload_bytes, members, root)
@@ -36,11 +39,8 @@ def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, ro
 class StreamLoads:
     """Seconds per byte of a collective in which all connected rank pairs stream data at once, as in NCCL's ring.
 
-    Attributes:
-        alone: seconds for all of a process group's pairs to send one byte each, if no other group is active; shape
-            [groups].
-        together: like ``alone``, but if all groups are active; shape [groups].
-        links: sorted indices of the links that each group uses.
+    ``alone[g]`` is the seconds for all pairs of process group g to send one byte each if no other group is active, and
+    ``together[g]`` if all groups are. ``links[g]`` holds the sorted indices of the network links that the group uses.
     """
 
     def __init__(self, network: Network, groups: Index, edges: Edges) -> None:
@@ -85,7 +85,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return this collective's link loads on ``network``, which has the same routes but may have other rates."""
+        """Return this collective's seconds per byte on ``network``, which may differ only in its link bandwidths."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -100,7 +100,7 @@ class StreamLoads:
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
-        """One process group for each distinct set of link loads and latencies, and the index of each group's set."""
+        """Process groups classified by equal timing, as (each class's first group index, each group's class index)."""
         rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
         firsts: dict[bytes, int] = {}
         first, kind = np.unique(
@@ -109,15 +109,14 @@ class StreamLoads:
         return first, kind
 
     def concurrent_seconds(self, stream: Stream) -> Floats:
-        """Return the collective's seconds in each process group if all groups start together; shape [groups]."""
+        """Return the seconds of the pipelined collective ``stream`` per process group, if all groups start together."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
     def tails(self, stream: Stream) -> list[Route]:
-        """Return, per process group, the collective's latency and minimum duration, stored in a route without links.
+        """Return the latency and minimum duration of the pipelined collective ``stream``, as a Route per process group.
 
-        The route's latency is the time from the last byte leaving to the end of the collective. Its ``window`` keeps
-        the collective from ending sooner than on an idle network; time spent waiting for busy links counts toward this
-        minimum.
+        A route has no links. Its ``latency`` is the seconds from the last byte leaving to the collective's end. Its
+        ``window`` enforces the idle-network duration as a minimum, toward which waiting for busy links counts.
         """
         first, kind = self._group_classes
         times = zip(self._tails(stream)[first].tolist(), self.seconds(stream)[first].tolist(), strict=True)
@@ -125,7 +124,7 @@ class StreamLoads:
         return [routes[index] for index in kind.tolist()]
 
     def seconds(self, stream: Stream) -> Floats:
-        """Return the collective's seconds in each process group if no other group is active; shape [groups]."""
+        """Return the seconds of the pipelined collective ``stream`` per process group, if no other group is active."""
         return self._durations(stream, windows=not stream.as_known)
 
     def _tails(self, stream: Stream) -> Floats:
@@ -142,14 +141,14 @@ class StreamLoads:
         return np.array(durations)[kind]
 
     def _window_limited_seconds(self, stream: Stream, group: int) -> float:
-        """Return a process group's minimum transfer time, given the limit on bytes in flight per connection."""
+        """Return the minimum seconds for ``group`` to send a collective, given each connection's in-flight byte cap."""
         ahead = self._ahead[group]
         pace = np.maximum(self._pace[group], 2 * ahead / (stream.window * self._parallel)) / stream.connections
         return float((pace * stream.size - ahead).max())
 
 
 class StreamLoadCache:
-    """Cache of the link loads of fully pipelined collectives, shared by all payload sizes and link rates."""
+    """Cache of the seconds per byte of fully pipelined collectives, reused across payload sizes and link bandwidths."""
 
     _MAX_CACHED = 64
 
@@ -159,9 +158,9 @@ class StreamLoadCache:
         self._cache: dict[tuple[Edges, bytes], StreamLoads] = network.route_results.setdefault(StreamLoads, {})
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
-        """Return the link loads when every process group sends over the rank pairs ``edges``.
+        """Return each process group's seconds per byte when all its (sender, receiver) pairs ``edges`` send at once.
 
-        ``groups`` holds the workers of each group; shape [groups, ranks].
+        ``groups`` holds the global ranks of each group; shape [groups, ranks]. ``edges`` uses ranks within a group.
         """
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()
