@@ -68,13 +68,13 @@ class CodingCost:
 class GradientReadiness:
     """When one parameter's gradient becomes ready during backward, used to simulate DDP's overlap of communication.
 
-    A segment is a stretch of backward that stays within one FSDP unit. A transformer block has one; the root unit can
+    A segment is a contiguous part of backward within one FSDP unit. A transformer block has one; the root unit can
     have two, one for the output head and one for the embedding.
 
     Attributes:
         numbers: number of elements in the gradient.
         done: fraction (0 to 1) of the gradient's segment that has run when the gradient is ready.
-        passes_left: number of the unit's segments that run after the gradient's. If too large, the first one is meant.
+        passes_left: number of the unit's segments that run after the gradient's; clamped to its segment count minus 1.
         registered: 1-based position of the parameter in the model's registration order, in which DDP fills its buckets
             if a step can leave parameters unused. 0 if every step uses all parameters.
     """
@@ -143,8 +143,7 @@ class PassOperators(NamedTuple):
         attention_flops: The part of the pass's FLOPs that is in fused attention, including masked scores.
         attention_executed: The FLOPs that attention kernels execute, which skip masked blocks and recompute scores.
         operands: Elements that matmuls and attention read and write.
-        activations: Output elements of matmuls and attention in forward, or ``ELEMENTWISE_BACKWARD`` times as many in
-            backward.
+        activations: Output elements of matmuls and attention in forward, or twice as many in backward.
         weights: Elements of the weights and weight gradients.
         calls: Number of matmuls and attention kernels.
         tuned_attention: The part of ``attention_executed`` in kernels that are tuned for the GPU's architecture, such
@@ -210,12 +209,10 @@ def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None
 def derive_backward(
     forward: PassOperators, forward_flops: float, backward_flops: float, attention_ratio: float = 2.0
 ) -> PassOperators:
-    """Estimate the FLOP, element and kernel counts of a backward pass, given ``forward`` and both passes' total FLOPs.
+    """Estimate a backward pass's FLOP, element and kernel counts from those of ``forward`` and both passes' FLOPs.
 
     The backward pass of a matmul is two matmuls on operands of the same shapes, or one if the weight is frozen.
-
-    Args:
-        attention_ratio: The ratio of attention's backward FLOPs to its forward FLOPs that ``backward_flops`` assumes.
+    ``attention_ratio`` is the ratio of attention's backward to forward FLOPs that ``backward_flops`` assumes.
     """
     if not backward_flops:
         return PassOperators()
@@ -248,9 +245,7 @@ def derive_recomputation(forward: PassOperators, forward_flops: float, flops: fl
 def count_attended_keys(length: int, window: int | None = None, causal: bool = True) -> float:
     """Return the mean number of keys that fused self-attention computes per query, skipping fully masked tiles.
 
-    Args:
-        length: The number of queries and keys.
-        window: The most keys that one query attends to, or None for all.
+    ``length`` is the sequence length, and ``window`` the most keys that one query attends to, or None for all.
 
     >>> count_attended_keys(4096), count_attended_keys(4096, causal=False), count_attended_keys(64)
     (2112.0, 4096.0, 64.0)

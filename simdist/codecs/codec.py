@@ -84,18 +84,17 @@ class Messages:
 class Codec(Settings, ABC):
     """Base class for codecs, which compress vectors (messages) into tensors to send (the payload) and decode them.
 
-    A message is a vector along the last dimension of ``x``. All leading dimensions index messages (by worker or by
-    destination), and each message is encoded independently.
+    A message is a vector along the last dimension of the input tensor. All leading dimensions index messages (by worker
+    or by destination), and each message is encoded independently.
 
     Attributes:
-        name: The codec's name in scenarios and in the ledger's ``codec`` column.
+        name: The codec's name in scenarios and in the communication log's ``codec`` column.
         reduction: The method for reducing encoded messages. ``sum``: payloads can be summed hop by hop, so any
             collective algorithm works. ``two_shot``: an all-to-all sends each slice to one rank, which decodes, sums in
-            the run's dtype and encodes the sum for an all-gather. ``gather``: every rank receives all payloads and sums
-            them.
+            the run's dtype and encodes the sum for an all-gather. ``gather``: each rank receives and sums all payloads.
         pointwise: Whether elements are encoded independently into a single tensor of the same shape. Inputs of any
             shape are then passed without flattening.
-        random: Whether encoding draws from ``noise``: ``no``, a separate stream per rank (``own``), or one stream for
+        random: Whether encoding uses random numbers: ``no``, a separate stream per rank (``own``), or one stream for
             all ranks (``shared``).
     """
 
@@ -106,9 +105,9 @@ class Codec(Settings, ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        """Encode messages ``x`` of shape ``[..., length]`` into the tensors to send, whose bytes are counted.
+        """Encode the vectors ``x``, of shape ``[..., length]``, into the tensors to send, whose bytes are counted.
 
-        Every returned tensor must keep the leading dimensions of ``x``, so that individual messages can be sliced out.
+        Each output must keep the leading dimensions, to allow slicing by vector. ``noise(shape)`` draws from U[0, 1).
         """
 
     @abstractmethod
@@ -124,10 +123,11 @@ class Codec(Settings, ABC):
         return self
 
     def encode_slices(self, x: Tensor, noise: Noise) -> Payload:
-        """Encode messages that are split into slices ``[..., slices, length]``, one for each receiver.
+        """Encode vectors that are split into one slice per receiver, as ``x`` of shape ``[..., receivers, length]``.
 
-        By default, each slice is encoded as a separate message. Override this to compute statistics over the whole
-        message. The payload size must match :meth:`encode`, and :meth:`decode` must work on each slice alone.
+        By default, each slice is encoded separately. Override this to compute statistics over a whole vector. The
+        encoded size must match :meth:`encode`, and :meth:`decode` must work on each slice alone. ``noise(shape)``
+        returns uniform samples in [0, 1).
         """
         return self.encode(x, noise)
 
@@ -181,7 +181,7 @@ class Codec(Settings, ABC):
     def _reuse_shapes(self, options: object, inputs: Payload, call: Callable[[], Payload]) -> Payload:
         """Return ``call()``, which encodes or decodes ``inputs``, but skip repeated calls on meta tensors for speed.
 
-        If ``options`` and the inputs' shapes and dtypes were seen before, return meta tensors of the cached shapes.
+        Output shapes are cached by the inputs' shapes and dtypes and by ``options``, the call's non-tensor arguments.
         """
         if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
             return call()
@@ -194,17 +194,18 @@ class Codec(Settings, ABC):
         return outputs
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        """Return the compute cost of encoding. The default is one kernel that reads the input and writes the payload.
+        """Return the FLOPs, memory traffic and kernel launches of encoding vectors whose sizes are given by ``sent``.
 
-        Override this if the codec reads its input more than once or launches more kernels. It is not called for
-        lossless codecs (see :func:`encoding`).
+        The default is one kernel that reads the input and writes the output. Override this if the codec reads its input
+        more than once or launches more kernels. It is not called for lossless codecs (see :func:`encoding`).
         """
         return CodingCost(sent.numbers, sent.plain_bytes + sent.payload_bytes, 1)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        """Return the compute cost of decoding. The default is one kernel that reads the payloads and writes the output.
+        """Return the FLOPs, memory traffic and kernel launches of decoding vectors with the sizes in ``received``.
 
-        If the messages are summed, only their sum is written, as in fused kernels like DeepSpeed's ``dequant_reduce``.
+        The default is one kernel that reads the encoded data and writes the output. With ``received.summed``, only the
+        vectors' sum is written, as in fused kernels like DeepSpeed's ``dequant_reduce``.
         """
         written = received.plain_bytes // (received.count if received.summed else 1)
         return CodingCost(received.numbers, received.payload_bytes + written, 1)
@@ -308,7 +309,7 @@ def _move_noise(noise: Noise, device: torch.device) -> Noise:
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:
-    """Return the total bytes of the tensors ``payload``, divided by the number of workers stacked in them."""
+    """Return the bytes per worker of the encoded tensors ``payload``, which hold the data of ``copies`` workers."""
     total = sum(part.numel() * part.element_size() for part in payload)
     assert total % copies == 0, "stacked workers have equal payloads"
     return total // copies
@@ -346,10 +347,9 @@ codecs: Registry[type[Codec]] = Registry("codec", usage="a codec: set it under w
 
 
 def codec_named(text: str) -> Codec:
-    """Create a codec from its name or import path, with optional settings in parentheses.
+    """Create a codec from its name or the import path of a class or instance, with optional settings in parentheses.
 
-    Examples are ``fp32``, ``int8(bucket=256)`` and ``path/to/file.py:MyCodec(levels=3)``. An import path may also refer
-    to an instance.
+    Examples are ``fp32``, ``int8(bucket=256)`` and ``path/to/file.py:MyCodec(levels=3)``.
 
     Raises:
         InputError: If the name or a setting is unknown, or the path does not refer to a codec.

@@ -1,8 +1,7 @@
-"""Tensor-free descriptors of compute and communication requests, used for byte accounting and timing.
+"""Tensor-free records of workers' computations and communication, used to count bytes and simulate time.
 
-A wave is a set of requests that a worker issues together. A synchronous training step is recorded as ``StepOps``, a
-tuple of waves that describes all workers. Timing needs no tensors, so a recorded run can be re-simulated under
-any network.
+A wave is a set of operations that a worker issues together. A synchronous training step is recorded as ``StepOps``, one
+tuple of waves for all workers. Timing needs no tensors, so a recorded run can be re-simulated under any network.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ class ComputeOp:
             for the codec work of a collective or message.
         tensor: name of the FSDP unit or parameter.
         what: human-readable name of the operation; the codec name for ``encode`` and ``decode``.
-        work: category that determines the device's throughput (:mod:`simdist.compute_types`).
+        work: kind of kernel, such as ``elementwise``, which sets the device's FLOP/s (:mod:`simdist.compute_types`).
         format: matmul dtype, such as ``bfloat16``; empty for the device's fastest dtype.
         kernels: number of kernel launches.
         method: name of the run's optimizer if the operation is part of its update; otherwise empty.
@@ -68,7 +67,7 @@ class CollectiveOp:
         number_bytes: bytes per element of those gradients before encoding.
         then: the second collective of a two-stage reduction. Set only in the logs of asynchronous runs; synchronous
             steps list it as a separate, later operation.
-        scope: as for :class:`ComputeOp`.
+        scope: the parameters that it works on, or None if it may depend on all earlier operations.
         by_group: if the process groups of a synchronous step send different sizes, the collective of each, in the order
             of their first workers. The other fields then describe the largest.
     """
@@ -89,12 +88,12 @@ class CollectiveOp:
     by_group: tuple[CollectiveOp, ...] = ()
 
     def select_group(self, index: int) -> CollectiveOp:
-        """Return the collective as the process group ``index`` of its axis issues it."""
+        """Return this collective's record for the ``index``-th process group of its mesh axis, as sizes may differ."""
         return self.by_group[index] if self.by_group else self
 
 
 def join_groups(ops: Sequence[CollectiveOp]) -> CollectiveOp:
-    """Return the collective of a whole axis, given that of each of its process groups."""
+    """Merge a collective's records, one per process group: return the largest, with all in ``by_group`` if unequal."""
     if ops.count(ops[0]) == len(ops):
         return ops[0]
     return replace(max(ops, key=lambda op: op.payload_bytes), by_group=tuple(ops))
@@ -109,11 +108,10 @@ class SleepOp:
 
 @dataclass(frozen=True)
 class HandleOp(SleepOp):
-    """A point in the life of a non-blocking transfer, which takes no time of its own.
+    """A zero-duration marker among a worker's recorded operations for starting or waiting on async collectives.
 
-    Attributes:
-        action: ``begin`` and ``detach`` enclose the collectives that do not block; ``wait`` blocks until they end.
-        tag: identifies the transfer among those in flight.
+    Collectives between the markers with ``action`` ``begin`` and ``detach`` run as with ``async_op=True``. The marker
+    ``wait`` with the same ``tag`` blocks until they finish.
     """
 
     seconds: float = 0.0
@@ -123,13 +121,15 @@ class HandleOp(SleepOp):
 
 @dataclass(frozen=True)
 class StreamOp(SleepOp):
-    """The place of a wave among the streams of a launched script. It ends each such wave and takes no time.
+    """A zero-duration record of the stream and dependencies of a *wave*, a tuple of operations issued together.
+
+    It is the last entry of each wave that ``simdist launch`` records from a user's script.
 
     Attributes:
-        lane: the ``main`` stream, another ``device`` stream, that of a future's ``callback`` or of a process ``group``,
-            or ``own`` for a wave that belongs to no stream.
-        stream: distinguishes the streams of a step.
-        after: the waves that must end first, each given as its distance back from this one.
+        lane: the kind of stream: ``main``, ``device`` (a side stream), ``callback`` (a future's callback), ``group`` (a
+            process group's stream), or ``own`` for a wave that belongs to no stream.
+        stream: the stream's ID within the training step.
+        after: the waves that must end first, counted backward: 1 is the previous wave.
         action: ``issue`` starts the wave's collective without waiting for it, and ``wait`` blocks until the collectives
             with the same ``tag`` have ended. ``run`` does neither.
     """
@@ -188,9 +188,6 @@ def has_unequal_groups(step: StepOps) -> bool:
 
 
 def split_wave_stages(wave: WaveOps) -> StepOps:
-    """Split requests issued together into two stages: the requests, then their follow-up collectives (``then``).
-
-    The second stage is omitted if it is empty.
-    """
+    """Return the concurrent operations ``wave``, then a tuple of their reductions' second collectives, if any."""
     second = tuple(op.then for op in wave if isinstance(op, CollectiveOp) and op.then is not None)
     return (wave, second) if second else (wave,)

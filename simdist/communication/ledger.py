@@ -95,7 +95,7 @@ class Ledger:
         self.change_mesh(mesh, plans)
 
     def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
-        """Switch to ``mesh`` for the steps logged from now on. ``plans`` returns a step's collective algorithms."""
+        """Log later steps on ``mesh``. ``plans(ops)[i][g]`` is the algorithm of a step's collective i in group g."""
         self.mesh = mesh
         self._plans = plans
         self._first_part = len(self._parts)

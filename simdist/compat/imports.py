@@ -49,7 +49,7 @@ def resolve_module(path: str) -> str:
 
 
 def _warn(old: str, message: str) -> None:
-    """Issue a warning at the line of the user's code that asked for ``old``."""
+    """Warn with ``message`` about the deprecated dotted name ``old``, at the line of user code that accessed it."""
     frame = sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("importlib", "simdist"):
         frame = frame.f_back
@@ -113,7 +113,7 @@ class _Finder:
 
 
 class _AliasLoader:
-    """Loader that puts the current module under an old path."""
+    """Import loader that makes a moved module importable under its deprecated path."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Use the default module object."""

@@ -12,10 +12,10 @@ from simdist.compat.signatures import accept_keyword
 
 
 def translate_lockstep(schedule: Any) -> None:
-    """Keep a schedule class's deprecated ``lockstep`` flag in sync with the flags that replaced it.
+    """Keep a training schedule class's deprecated ``lockstep`` flag in sync with the flags that replaced it.
 
-    If the class sets ``lockstep`` but not ``uniform``, it is copied to ``uniform``, ``timeless`` and ``resumable``.
-    Otherwise it is copied from ``uniform``.
+    They are ``uniform`` (all workers issue the same operations), ``timeless`` (results do not depend on timing) and
+    ``resumable``. All copy ``lockstep`` if the class sets it but not ``uniform``; otherwise it copies ``uniform``.
     """
     if "lockstep" in vars(schedule) and "uniform" not in vars(schedule):
         schedule.uniform = schedule.timeless = schedule.resumable = schedule.lockstep
@@ -24,7 +24,7 @@ def translate_lockstep(schedule: Any) -> None:
 
 
 class _Stacks(list[Any]):
-    """A list of stacked parameter shards, as legacy code expects, that current code can index by parameter name."""
+    """Parameter shards as a list of tensors stacked over parameters (for legacy code) that is also keyed by name."""
 
     by_name: dict[str, Any]
 
@@ -45,11 +45,14 @@ class LegacyLayout:
         return tuple(one for one in wanted if one.regather)
 
     async def reduce(self: Any, buffer: Any, packed: Any, worker: Any) -> Any:
-        """Reduce-scatter a buffer over shards and average it over replicas."""
+        """Average the flat gradients ``packed`` of parameters ``buffer`` over ranks; return local shards by name."""
         return await self.average_buffer(buffer, await self.scatter_flat(buffer, packed, worker), worker)
 
     async def scatter(self: Any, buffer: Any, packed: Any, worker: Any) -> Any:
-        """Reduce-scatter a buffer over shards; legacy programs get shards by parameter name, others a flat tensor."""
+        """Reduce-scatter ``packed``, the flat gradients of the parameters ``buffer``, over ``worker``'s FSDP group.
+
+        Training code for earlier releases gets its shards by parameter name; current code gets one flat tensor.
+        """
         flat = await self.scatter_flat(buffer, packed, worker)
         return self.cut(buffer, flat, worker) if hasattr(worker.ops, "shards_to_stacks") else flat
 
@@ -58,13 +61,16 @@ class LegacyReduction:
     """Mixin that restores the ``Reduction.reduce`` method of earlier releases."""
 
     async def reduce(self: Any, buffer: Any, packed: Any, memories: Any, worker: Any, step: int) -> Any:
-        """Reduce a gradient buffer over shards and replicas; return this worker's shards and new compression states."""
+        """Average ``packed``, the flat gradients of the parameters ``buffer``, over FSDP shards and then replicas.
+
+        Returns ``worker``'s gradient shards by name and the updated ``memories``, the gradient compressors' states.
+        """
         crossing = await self.over_shards(buffer, packed, memories, worker, step)
         return await self.over_replicas({buffer: crossing}, memories, worker, step)
 
 
 class LegacyOverlap:
-    """Mixin that lets an overlap policy's ``problem`` method accept the old keyword ``lockstep`` for ``timeless``."""
+    """Mixin for communication overlap policies that lets ``problem(timeless=...)`` accept its old name ``lockstep``."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -75,7 +81,7 @@ class LegacyPassOverlap:
     """Mixin that restores the ``PassOverlap.needs_lockstep`` method of earlier releases."""
 
     def needs_lockstep(self: Any, lockstep: bool) -> Any:
-        """Deprecated alias of ``needs_timeless``."""
+        """Deprecated ``needs_timeless``: return an error message unless ``lockstep`` (timing cannot alter results)."""
         return self.needs_timeless(lockstep)
 
 
@@ -114,13 +120,13 @@ class LegacyMixingProgram:
 
 
 def _alias_members(cls: type, names: dict[str, str]) -> None:
-    """Let each old name in ``names`` read the attribute or method that replaced it."""
+    """Add read-only aliases to ``cls``; ``names`` maps each deprecated attribute or method name to its current one."""
     for old, new in names.items():
         setattr(cls, old, property(attrgetter(new)))
 
 
 def _restore_underscores(cls: type, names: str) -> None:
-    """Let a subclass read and assign each of these attributes with a leading underscore, as in 0.4.0."""
+    """Add ``_name`` to ``cls`` as a writable alias of each of the space-separated attribute ``names``, as in 0.4.0."""
 
     def assign(name: str, self: Any, value: Any) -> None:
         setattr(self, name, value)
@@ -152,9 +158,9 @@ def _restore_layout(cls: Any, mixin: type) -> None:
 
 
 def _restore_local_parameters(cls: Any, base: str) -> None:
-    """Let a subclass of ``cls`` get the replicas' mean by calling ``parameters`` of the class named ``base``.
+    """Patch ``parameters()`` of ``cls``'s ancestor named ``base`` to return the parameters averaged over replicas.
 
-    In release 57853e25, that call bypassed ``cls``. It would now return to ``cls`` through ``gather_model``.
+    Subclasses written for release 57853e25 call it to bypass ``cls``; unpatched, it would call ``cls.gather_model``.
     """
     local: Any = next(one for one in cls.__mro__ if one.__name__ == base)
     inherited = local.parameters
@@ -170,7 +176,7 @@ def _restore_local_parameters(cls: Any, base: str) -> None:
 
 
 def _restore_init(cls: Any, adapter: Any) -> None:
-    """Route construction through ``adapter(init, self, *args, **kwargs)``."""
+    """Replace ``cls.__init__`` with ``adapter(original_init, self, *args, **kwargs)``, which converts old arguments."""
     init = cls.__init__
     cls.__init__ = wraps(init)(lambda *args, **kwargs: adapter(init, *args, **kwargs))
 

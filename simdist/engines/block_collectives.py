@@ -70,7 +70,7 @@ class BlockCollective(ABC):
         self.prepare()
 
     def record_descriptors(self, sent: PayloadSize) -> None:
-        """Set ``self.ops``, from which the collective's bytes and time are computed, given a rank's input size."""
+        """Store the collective's byte and timing records in ``self.ops``; ``sent`` is the size of one rank's input."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
@@ -92,7 +92,7 @@ class BlockCollective(ABC):
 
     @abstractmethod
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return the collective's output for each local worker, given the received tensors by sending process."""
+        """Return the collective's output for each local worker; ``arrived[p]`` yields the tensors from process p."""
 
 
 class BlockAllReduce(BlockCollective):
@@ -319,7 +319,7 @@ class UnequalCollective:
         self.ops = tuple(map(join_groups, zip(*by_group, strict=True)))
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        """Return the collective's output for each local worker, given the received tensors by sending process."""
+        """Return the collective's output for each local worker; ``arrived[p]`` yields the tensors from process p."""
         outputs: dict[int, Tensor] = {}
         for part, positions in self._parts:
             outputs.update(zip(positions, part.answers(arrived), strict=True))
@@ -327,7 +327,10 @@ class UnequalCollective:
 
 
 class LocalGroups:
-    """The process groups that include this process's workers (the global ranks ``local``); starts their collectives."""
+    """The process groups of the global ranks ``local`` that this OS process simulates; starts their collectives.
+
+    ``blocks`` and ``machines`` give each OS process's global ranks and host, and ``me`` is this process's index.
+    """
 
     def __init__(
         self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int, machines: Sequence[str] = ()
@@ -347,7 +350,7 @@ class LocalGroups:
             ]
 
     def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
-        """Start a collective that has the same tensor size in all process groups, and return it for completion.
+        """Start a collective that has the same tensor size in all process groups, and return its handle.
 
         ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
         """
@@ -361,7 +364,7 @@ class LocalGroups:
     def start_by_group(
         self, requests: Sequence[Collective], coder: RequestCodec
     ) -> BlockCollective | UnequalCollective:
-        """Start a collective whose tensor size may differ between process groups, and return it for completion.
+        """Start a collective whose tensor size may differ between process groups, and return its handle.
 
         ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
         """

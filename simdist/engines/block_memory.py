@@ -42,11 +42,9 @@ class FlatParts:
 class RunningSum:
     """The sum so far of the local workers' inputs to one reduction, which replaces those inputs to save memory.
 
-    Attributes:
-        shape: Shape of one rank's input.
-        dtype: Dtype of one rank's input.
-        sent: Size of one rank's encoded input.
-        subtrees: Sums over the largest complete subtrees of the pairwise summation tree; at most two per tree level.
+    ``shape``, ``dtype`` and ``sent`` (encoded bytes and element count) describe one rank's input. Ranks are added
+    pairwise in a binary tree; ``subtrees`` maps the ``(start, stop)`` ranks of the largest complete subtrees, at most
+    two per tree level, to their sums.
     """
 
     shape: torch.Size
@@ -55,7 +53,7 @@ class RunningSum:
     subtrees: dict[Subtree, Tensor]
 
     def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
-        """Add ``value``, the input of group rank ``rank``; ranks must come in order. ``owned`` allows in-place adds."""
+        """Add ``value``, group rank ``rank``'s input, in rank order. With ``owned``, inputs may be overwritten."""
         *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.

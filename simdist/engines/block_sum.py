@@ -27,8 +27,8 @@ class BlockGroup:
     """A group of simulated ranks that run collectives together, split by the OS process that hosts each rank.
 
     Args:
-        members: The worker index of each rank in the group.
-        local, blocks: The workers of this process, and those of every process.
+        members: The global rank of each rank in the group.
+        local, blocks: The range of global ranks that this process hosts, and that of every process.
         me: The index of this process in ``blocks``.
         machines: The machine of each process, if known.
     """
@@ -73,7 +73,7 @@ class _Share(NamedTuple):
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
 
     def cut(self, x: Tensor, elements: range) -> Tensor:
-        """Return a view of the flat indices ``elements`` of a tensor, of which ``x`` is the slice ``self.elements``."""
+        """Return ``full[elements]`` as a view of ``x``, where ``x`` is ``full[self.elements]`` of a flat tensor."""
         return x.narrow(0, elements.start - self.elements.start, len(elements))
 
 
@@ -114,7 +114,7 @@ class BlockSum:
             next(self._rounds)
 
     def receive(self, arrived: _Arrived) -> None:
-        """Advance the sum by one round, given the tensors that ``arrived`` from each process; refill ``outgoing``."""
+        """Advance the cross-process sum with the tensors ``arrived[p]`` from each process p; queue the next sends."""
         self.outgoing = {}
         self.incoming = {}
         try:

@@ -25,7 +25,7 @@ from simdist.program.requests import (
 
 @dataclass(frozen=True)
 class PayloadSize:
-    """The size of one worker's input to a transfer: encoded bytes, element count and original dtype."""
+    """The size of a tensor that one worker sends: ``payload`` bytes encoded, ``numbers`` elements of ``dtype`` raw."""
 
     payload: int
     numbers: int

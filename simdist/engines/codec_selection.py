@@ -43,7 +43,7 @@ class WireCodecs:
     """The codec that a run uses for each kind of tensor sent, such as parameters, gradients or low-rank factors.
 
     Attributes:
-        names: Maps each payload kind to the name of its codec.
+        names: Maps each kind of tensor to the name of its codec, as in ``{"grads": "int8"}``.
         seed: Seed for codecs with stochastic rounding.
         computes: Compute dtype of forward and backward, or None for the run's dtype. If tensors are sent in this dtype,
             decoding parameters and encoding gradients cost nothing.
@@ -55,7 +55,7 @@ class WireCodecs:
 
     @classmethod
     def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> WireCodecs:
-        """Build from a mapping such as ``{"grads": "int8"}``, a rounding seed and the model's compute dtype."""
+        """Build from codec ``names`` like ``{"grads": "int8"}``, a rounding seed and the compute dtype ``computes``."""
         return cls(dict(names), seed, computes)
 
     @cached_property
@@ -71,7 +71,7 @@ class WireCodecs:
         return {"names": dict(self.names), "seed": self.seed, "computes": self.computes}
 
     def codec(self, label: Label) -> Codec | None:
-        """Return the codec for the transfer with this label, or None if it only serves metrics and is not encoded."""
+        """Return the codec of the collective or send that ``label`` describes, or None if it only gathers metrics."""
         if label.free:
             return None
         return _PACKED if label.wire == "packed" else self.codecs[self.select_kind(label)]
@@ -97,7 +97,7 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Convert a worker's computation, sleep, or start of or wait for an async collective to a record for timing."""
+    """Return the timing record of ``request``: a computation, a sleep, or an async collective's start or wait."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(

@@ -40,7 +40,7 @@ def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
 
 
 def stacked_sum(x: Tensor, axis: int) -> Tensor:
-    """Sum over the worker dimension ``axis`` by repeatedly adding adjacent pairs, keeping it with size one."""
+    """Return ``x.sum(axis, keepdim=True)``, computed by repeatedly adding adjacent pairs for reproducible rounding."""
     while x.shape[axis] > 1:
         even = x.shape[axis] // 2 * 2
         pairs = x.narrow(axis, 0, even).unflatten(axis, (-1, 2))
@@ -72,12 +72,10 @@ def combine_subtree_sums(low: int, high: int, partial: dict[Subtree, Tensor]) ->
 
 
 class TreeSum:
-    """A pairwise sum of one tensor per rank, accumulated a few consecutive ranks at a time to save memory.
+    """A sum of one tensor from each of ``members`` ranks, accumulated a few consecutive ranks at a time to save memory.
 
-    It stores one partial sum per tree level. The result is bitwise equal to :func:`stacked_sum` for any chunking.
-
-    Attributes:
-        waiting: The sums of the subtrees whose siblings have not been added yet.
+    Ranks are added pairwise in a binary tree, so the result is bitwise equal to :func:`stacked_sum` for any chunking.
+    ``waiting`` holds the sums of the subtrees whose siblings have not been added yet, at most one per tree level.
     """
 
     def __init__(self, members: int) -> None:
@@ -134,7 +132,8 @@ def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
 def stacked_gather(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
     """Perform an all-gather along ``dim`` within one tensor ``x``, whose dimension ``axis`` indexes ``size`` ranks.
 
-    For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` becomes ``[1, size * n]``, shared by all ranks.
+    ``dim`` must be negative. For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` becomes
+    ``[1, size * n]``, shared by all ranks.
     """
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))
@@ -144,7 +143,7 @@ def stacked_gather(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
 def stacked_all_to_all(x: Tensor, split_dim: int, concat_dim: int, size: int, axis: int) -> Tensor:
     """Perform an all-to-all within one tensor, whose dimension ``axis`` indexes the ``size`` ranks.
 
-    Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim``.
+    Rank i receives chunk i along ``split_dim`` from every rank, concatenated along ``concat_dim`` (both negative).
     """
     if x.shape[axis] == 1:
         x = x.expand(*(size if i == axis else n for i, n in enumerate(x.shape)))

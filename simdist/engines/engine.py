@@ -35,10 +35,8 @@ StepGate = Callable[[int], bool]
 class BaseEngine(ABC):
     """Base class for engines, which run the simulated workers' training code in this process or in others.
 
-    Use it as a context manager. Exiting the context releases all resources.
-
-    Attributes:
-        deterministic: Whether this process uses only deterministic kernels inside the context.
+    Use it as a context manager, which releases all resources on exit. If the attribute ``deterministic`` is true, this
+    process uses only deterministic kernels inside the context.
     """
 
     deterministic = False
@@ -51,7 +49,7 @@ class BaseEngine(ABC):
         """
 
     def nodes(self) -> list[NodeInfo]:
-        """Return the host name, library versions and numerics fingerprint of each process that runs workers."""
+        """Return each worker process's host name, library versions, and hardware and build that affect rounding."""
         return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
 
     def describe_resources(self) -> str | None:
@@ -151,9 +149,10 @@ class LocalEngine(Engine):
         hold: PacingCallback | None = None,
         chunk: int | None = None,
     ) -> LocalEngine:
-        """Create an engine that runs the training code ``program`` once for all workers, on stacked tensors.
+        """Create an engine that runs the training code ``program`` once, on tensors stacked over all workers.
 
-        It computes the gradients of ``chunk`` workers at a time. The other arguments are as in :meth:`inline`.
+        It computes the gradients of ``chunk`` workers at a time; with None, as many as fit a memory budget. ``wiring``
+        has the codecs for sent tensors. ``hold`` may sleep after each collective, to pace it in real time.
         """
         return cls(program, [make_cohort_worker(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
 
@@ -180,7 +179,7 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the unsharded parameters of each worker that holds a model, or one entry if workers are batched."""
+        """Return the full parameters of each worker with a model; one entry if tensors are stacked over workers."""
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
 

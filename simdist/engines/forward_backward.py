@@ -17,8 +17,8 @@ class BackwardResult(NamedTuple):
 
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
-        loss: The scalar loss, or a vector if :attr:`Objective.tracked_params` is not empty: the loss, then 1 or 0 for
-            whether each tracked parameter received a gradient, then (with :attr:`Objective.counts_unlabeled`) the
+        loss: The scalar loss, or a vector if some parameters may be unused (:attr:`Objective.tracked_params`): the
+            loss, then 1 or 0 for whether each received a gradient, then (with :attr:`Objective.counts_unlabeled`) the
             number of micro-batches without labels.
         buffers: Model buffers after the last micro-batch.
     """
@@ -50,10 +50,11 @@ def compute_gradients(objective: Objective, params: Params, buffers: Params, wor
 def run_micro_batch(
     objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1
 ) -> MicroBatchResult:
-    """Run forward and backward on the micro-batch ``micro``, and return its scaled loss, gradients and new buffers.
+    """Run forward and backward on the micro-batch ``micro``, and return its loss, gradients and new buffers.
 
-    If ``micro`` concatenates the batches of several ``workers``, the sum of their losses is differentiated. Raises
-    RunError if a parameter that was assumed to be unused receives a gradient.
+    ``objective`` provides the loss, which is divided by the number of gradient accumulation steps. If ``micro``
+    concatenates the batches of several ``workers``, the sum of their losses is differentiated. Raises RunError if a
+    parameter that was assumed to be unused receives a gradient.
     """
 
     def part(loss: Tensor) -> Tensor:
@@ -77,7 +78,7 @@ def run_micro_batch(
 
 
 def fill_missing_gradients(total: Params, objective: Objective, params: Params) -> Params:
-    """Return gradients for all trainable parameters, filling in zeros for those missing from ``total``."""
+    """Return the accumulated gradients ``total`` by name, with zeros for trainable ``params`` that received none."""
     return {
         name: total[name] if name in total else torch.zeros_like(x, dtype=objective.accumulation_dtype)
         for name, x in params.items()
@@ -86,11 +87,11 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
 
 
 def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, parts: Sequence[Tensor] = ()) -> Tensor:
-    """Return ``[loss, *flags]``, with a 1 or 0 for whether each possibly unused parameter is a key of ``reached``.
+    """Return ``[loss, *flags]``, so that one all-reduce both averages the loss and finds unused parameters.
 
-    ``reached`` holds the gradients; one reduction then averages the loss and finds unused parameters. If ``objective``
-    asks for it, a last entry counts the unlabeled micro-batches among the losses ``parts``. If ``objective`` tracks no
-    parameters, ``loss`` is returned as is.
+    Each possibly unused parameter (``objective.tracked_params``) gets a 1 if it has a gradient in ``reached``, else 0.
+    Without such parameters, ``loss`` is returned as is. With ``objective.counts_unlabeled``, a last entry counts the
+    micro-batches without labels, whose losses in ``parts`` are -0.0.
     """
     if not objective.tracked_params:
         return loss
@@ -121,7 +122,7 @@ def scale_for_accumulation(loss: Tensor, objective: Objective) -> Tensor:
 
 
 def accumulate_gradient(total: Params, name: str, grad: Tensor, objective: Objective) -> None:
-    """Accumulate a micro-batch gradient into ``total[name]``."""
+    """Add a micro-batch gradient to ``total[name]``, first casting it to ``objective.accumulation_dtype`` if set."""
     if objective.accumulation_dtype is not None:
         grad = grad.to(objective.accumulation_dtype)
     total[name] = total[name] + grad if name in total else grad

@@ -218,7 +218,7 @@ def _omit_costs(request: Request) -> Request:
 
 @dataclass
 class StepOutcome:
-    """The result of one training step: a tensor-free record of its operations, its metrics and its diagnostics."""
+    """One training step's tensor-free operation records (``ops``), metrics (``report``) and rows of diagnostics."""
 
     step: int
     ops: StepOps
@@ -307,7 +307,7 @@ class LockstepBlock:
         return self.workers[0].ops.plain(self.list_parameters()[0])
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full model parameters as each local worker sees them, or once if workers run as one batch."""
+        """Return each local worker's unsharded parameters by name; one entry if tensors are stacked over workers."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )

@@ -36,8 +36,7 @@ class GroupShape(NamedTuple):
 
     Attributes:
         members: number of ranks.
-        islands: island index of each rank. An island is a set of nearby workers; all zeros means that the group has no
-            such hierarchy.
+        islands: index of each rank's island, a set of workers that are close on the network; all zeros if it is flat.
         servers: server index of each rank; empty if every rank has its own server.
         cards: index of the NIC that each rank uses on its server; empty if every rank has its own server.
     """
@@ -120,7 +119,7 @@ class Plan(Collectives):
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         """Return a pipelined timing model of the collective ``op``, or None to time its rounds of messages in turn.
 
-        In the model, data flows through the ``members`` ranks without barriers. It does not affect byte counts.
+        Data then crosses the ``members`` ranks without barriers, at equal byte counts. A broadcast starts at ``root``.
         """
         return None
 
@@ -132,7 +131,7 @@ class Plan(Collectives):
         return False
 
     def total_sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> int:
-        """Return the total number of bytes sent by all ranks of the group."""
+        """Return the total bytes that all ``members`` ranks send in the collective ``op``, such as ``all_reduce``."""
         return sum(self.sent(op, payload_bytes, members, root))
 
     def choose(

@@ -19,13 +19,10 @@ from simdist.communication.algorithms.transfers import IntArray, chunk_offsets
 def build_channel_chains(
     members: int, servers: tuple[int, ...], cards: tuple[int, ...]
 ) -> tuple[tuple[IntArray, ...], ...]:
-    """Return, for each NCCL channel, the ranks of every server, rotated to start at a rank on the channel's NIC.
+    """Return ``chains[channel][server]``: the server's ranks, rotated to start at a rank on that NCCL channel's NIC.
 
-    The server with the fewest NICs determines the number of channels. A group on one server, or with one rank per
-    server, has a single channel.
-
-    Args:
-        servers, cards: server and NIC of each rank (:class:`simdist.communication.algorithms.base.GroupShape`).
+    ``servers`` and ``cards`` hold the server and NIC index of each of the ``members`` ranks. The server with the fewest
+    NICs determines the number of channels. A group on one server, or with one rank per server, has a single channel.
     """
     by_server: dict[int, list[int]] = {}
     for member, server in enumerate(servers or range(members)):
@@ -41,11 +38,11 @@ def build_channel_chains(
 
 @lru_cache(maxsize=64)
 def build_channel_rings(members: int, servers: tuple[int, ...], cards: tuple[int, ...]) -> IntArray:
-    """Return the rank order of each NCCL channel's ring; shape [channels, ranks].
+    """Return the order of the ``members`` ranks in each NCCL channel's ring; shape [channels, members].
 
-    A ring traverses consecutive servers in alternating directions. It therefore crosses between NICs with the same
-    index (one rail), and each NIC has one incoming and one outgoing ring. With an odd number of servers, the hop back
-    to the first server changes rails.
+    ``servers`` and ``cards`` hold each rank's server and NIC index. A ring traverses consecutive servers in alternating
+    directions, so it crosses between NICs with the same index (one rail), and each NIC has one incoming and one
+    outgoing ring. With an odd number of servers, the hop back to the first server changes rails.
     """
     return np.array(
         [
@@ -56,7 +53,7 @@ def build_channel_rings(members: int, servers: tuple[int, ...], cards: tuple[int
 
 
 def _first_indices(cards: list[int]) -> list[int]:
-    """Return the index of the first occurrence of each NIC."""
+    """Return the position at which each NIC first occurs in ``cards``, the NIC index of each rank of a server."""
     return [cards.index(card) for card in dict.fromkeys(cards)]
 
 

@@ -13,12 +13,15 @@ from simdist.communication.algorithms.transfers import IntArray, Messages, Moves
 
 
 def ring_reduce_scatter(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
-    """Return a ring reduce-scatter after which ``ranks[i]`` holds the sum of the bytes ``low[i]:high[i]``."""
+    """Return the messages of a ring reduce-scatter in which ``ranks[i]`` sends to ``ranks[i + hop]``, cyclically.
+
+    Afterward, ``ranks[i]`` holds the reduced bytes ``low[i]:high[i]`` of the buffer.
+    """
     return _ring_pass(ranks, low, high, hop, 1)
 
 
 def ring_all_gather(ranks: IntArray, low: IntArray, high: IntArray, hop: int = 1) -> Phase:
-    """Return a ring all-gather in which ``ranks[i]`` contributes the bytes ``low[i]:high[i]``."""
+    """Return a ring all-gather: ``ranks[i]`` starts with bytes ``low[i]:high[i]`` and sends to ``ranks[i + hop]``."""
     return _ring_pass(ranks, low, high, hop, 0)
 
 
@@ -42,13 +45,13 @@ def _ring_pass(ranks: IntArray, low: IntArray, high: IntArray, hop: int, late: i
 
 
 def merge_moves(*parts: Moves) -> Moves:
-    """Merge rounds that all copy or all sum into one, with one message per rank pair."""
+    """Merge sets of concurrent transfers into one message per rank pair. Either all or none must be reductions."""
     source, target, start, stop = map(np.concatenate, zip(*(part[:4] for part in parts), strict=True))
     return Moves(source, target, start, stop, parts[0].adds).sort_by_pair()
 
 
 def merge_concurrent_phases(phases: Sequence[Phase]) -> Phase:
-    """Merge equally long sequences of rounds to run concurrently, with one message per rank pair and round."""
+    """Merge message schedules with equally many rounds to run concurrently, as one message per rank pair and round."""
     if len(phases) == 1:
         return phases[0]
 
@@ -127,13 +130,13 @@ def find_subtree_ends(members: int) -> IntArray:
 
 
 def count_children(members: int) -> IntArray:
-    """Return the number of children of each node in a binomial tree."""
+    """Return the number of children of each node in a binomial tree of ``members`` nodes, rooted at node 0."""
     descendants = find_subtree_ends(members) - np.arange(members) - 1
     return np.array([int(count).bit_length() for count in descendants], dtype=np.int64)
 
 
 def _branches(members: int, step: int) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the senders and receivers in one round of a binomial tree, and where each receiver's subtree ends."""
+    """Return (senders, receivers, receivers' subtree ends) in round ``step`` of a ``members``-rank binomial tree."""
     reach = 1 << (tree_depth(members) - 1 - step)
     source = np.arange(0, members - reach, 2 * reach)
     target = source + reach

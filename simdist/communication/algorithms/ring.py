@@ -29,7 +29,7 @@ from simdist.communication.algorithms.transfers import IntArray, Phase, chunk_of
 class Ring(Plan):
     """The NCCL-style ring: each of n ranks sends 1/n of the payload per round for n - 1 rounds (all-reduce: twice).
 
-    For payload S, where rank i's chunk has c_i bytes (S/n if n divides S):
+    For a full buffer of S bytes, where rank i's chunk has c_i bytes (S/n if n divides S):
 
     ============== ================================= ====================
     operation      bytes sent by rank i              rounds
@@ -122,12 +122,12 @@ class MultiChannelRing(Ring):
         return Stream(self.edges(op, members, root), self.bytes_per_edge(op, payload_bytes, members), seconds)
 
     def edges(self, op: str, members: int, root: int) -> Edges:
-        """Return the connections of all rings."""
+        """Return the (sender, receiver) rank pairs of all rings for collective ``op``; broadcasts start at ``root``."""
         assert len(self.servers) in (0, members), "the algorithm was specialized for a different group size"
         return _edges(members, self.servers, self.cards, root if op == "broadcast" else None)
 
     def bytes_per_edge(self, op: str, payload_bytes: int, members: int) -> int:
-        """Return the bytes that each connection carries, rounded up."""
+        """Return the bytes, rounded up, that one ring link carries in the collective ``op`` on ``members`` ranks."""
         parts = len(self._orders(members)) * (1 if op == "broadcast" else members)
         return -(-payload_bytes * {"all_reduce": 2 * (members - 1), "broadcast": 1}.get(op, members - 1) // parts)
 
@@ -137,7 +137,7 @@ class MultiChannelRing(Ring):
 
 
 def _from_root(orders: IntArray, root: int) -> IntArray:
-    """Rotate each ring order so that it starts at ``root``."""
+    """Rotate each row of ``orders``, which lists the ranks of one ring in order, to start at rank ``root``."""
     return np.array([np.roll(ranks, -int(np.flatnonzero(ranks == root)[0])) for ranks in orders])
 
 

@@ -94,7 +94,7 @@ class Phase:
     exchange: IntArray | None = None
 
     def sum_messages(self) -> Iterator[Messages]:
-        """Yield batches of messages that add up to the total bytes between each pair of ranks over all rounds."""
+        """Yield (source ranks, target ranks, bytes) arrays that add up to each rank pair's traffic over all rounds."""
         if self.totals is not None:
             yield from self.totals()
         elif self.alike and self.steps:
@@ -112,9 +112,9 @@ class Phase:
             yield from ((builder.build(self.moves(step)), 1) for step in range(self.steps))
 
     def mirrored(self) -> Phase:
-        """Return the time-reversed phase with copies and sums swapped; for example, a broadcast becomes a reduce.
+        """Return this message schedule in reverse, with copies and sums swapped, so that a broadcast becomes a reduce.
 
-        This is valid only if the phase delivers each byte to each rank at most once.
+        This is valid only if the schedule delivers each byte to each rank at most once.
         """
 
         def moves(step: int) -> Moves:
@@ -148,9 +148,10 @@ def chunk_sizes(payload_bytes: int, members: int) -> tuple[int, ...]:
 
 
 class _RoundBuilder:
-    """Converter from transfer arrays to message tuples, which it reuses while senders and receivers stay the same.
+    """Converter of one round of a collective from arrays to (source rank, target rank, bytes) tuples, which it caches.
 
-    A ring of 1,000 ranks with unequal chunks has millions of messages, but only two distinct ones per rank.
+    The tuples are reused while senders and receivers stay the same. A ring of 1,000 ranks with unequal chunks has
+    millions of messages, but only two distinct ones per rank.
     """
 
     _MAX_CACHED_SIZES = 8

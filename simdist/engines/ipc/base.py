@@ -46,9 +46,9 @@ class Exchange(ABC):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
-        """Send ``outgoing[p]`` to each process p, and return by process the tensors that ``incoming`` describes.
+        """Send ``outgoing[p]`` to each process p; return ``{p: received tensors}``, with the shapes ``incoming[p]``.
 
-        ``topic`` identifies the current step and collectives. Raises ProgramError if another process's differs.
+        ``topic`` names the current step and collectives. Raises ProgramError if a peer passes a different one.
         """
 
     @abstractmethod
