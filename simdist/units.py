@@ -83,7 +83,7 @@ def _separator_hint(text: str) -> str:
 
 
 def _parse_plain_number(value: Any, kind: str, example: str) -> float | None:
-    """Return ``float(value)``, or None for a string such as ``"5ms"``. ``kind`` and ``example`` word the ValueError."""
+    """Return ``float(value)``, or None for a string like ``"5ms"``. Errors ask for "a {kind} such as {example}"."""
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError(f"got {value!r}; expected a {kind} such as {example}")
     try:

@@ -46,7 +46,7 @@ class ExposedTimeTracker:
         self._ahead = 0.0
 
     def add_step(self, passed: float, computed: float) -> float:
-        """Return the exposed seconds of the next step, given its elapsed and mean compute seconds."""
+        """Record a step of ``passed`` seconds, ``computed`` of them mean compute; return its non-compute seconds."""
         rest = passed - computed - self._ahead
         self._ahead = max(0.0, -rest)
         return max(0.0, rest)
@@ -82,7 +82,7 @@ class LockstepClock:
         self._steady = None
 
     def predict_end(self, ops: StepOps) -> float:
-        """Return the time at which the next step would end if it consisted of ``ops``."""
+        """Return when the next step would end if it consisted of ``ops``, in simulated seconds since the run began."""
         timing = self._simulator.simulate(ops, self._lag, self._number + 1, self._start, self._in_flight)
         return self._start + timing.duration
 

@@ -62,7 +62,7 @@ class StepTiming:
         graph: the step's task graph.
         begin, end: start and end time of each task on each worker; shape [tasks, workers], possibly read-only.
         in_flight: the non-blocking collectives that outlast the step. Their end times here ignore later traffic.
-        groups: the process groups, if sizes differ between them.
+        groups: the process groups, if payload sizes differ between them; otherwise None.
     """
 
     duration: float
@@ -79,12 +79,12 @@ class StepTiming:
 
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
-        """Each operation's (earliest start, latest end) over all workers, in tuples of operations issued together."""
+        """The (earliest start, latest end) seconds over all workers of operation ``step[i][j]``, at index [i][j]."""
         return self._find_op_times()
 
     @property
     def last_end(self) -> float:
-        """The time at which the last task ends, which may be a transfer that outlasts the step."""
+        """Seconds from the step's start until its last task ends, which may be a transfer that outlasts the step."""
         return float(self.end.max(initial=0.0))
 
     @property
@@ -93,7 +93,10 @@ class StepTiming:
         return count_collectives(self.graph.tasks)
 
     def find_group_times(self, place: StepPosition, axis: str) -> list[Interval]:
-        """Return each process group's (start, end) for the collective at ``place``, whose size differs by group."""
+        """Return the (start, end) seconds of a collective in each process group of ``axis``, whose payloads differ.
+
+        ``place`` is (i, j) for the j-th operation in the step's i-th set of concurrent operations.
+        """
         assert self.groups is not None
         tasks = [number for number, task in enumerate(self.graph.tasks) if place in task.places]
         firsts = self.groups.index[axis][:, 0]
@@ -247,7 +250,10 @@ class StepSimulator:
     def replay_link_usage(
         self, step: StepOps, watch: Callable[[float, Floats], None], lag: tuple[float, ...], number: int, clock: float
     ) -> None:
-        """Simulate a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes."""
+        """Simulate a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes.
+
+        It is step ``number`` (from 1) of the run, and worker i starts it at ``clock + lag[i]`` simulated seconds.
+        """
         prepared = self._look_up(step)
         seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
         FlowReplay(prepared.detached.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
@@ -306,7 +312,10 @@ class StepSimulator:
         return summarize_times(graph, times, kernels, times.begin[:0], times.end[:0])
 
     def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
-        """Return the task times in closed form or section by section, or None if only a whole replay gives them."""
+        """Return the task times in closed form or barrier by barrier; None if the whole step needs event simulation.
+
+        ``seconds`` [tasks, workers] holds the task durations. Worker i starts at ``clock + lag[i]`` simulated seconds.
+        """
         times = self._evaluate_closed_form(graph, seconds, lag, clock)
         return times or simulate_sections(split_at_barriers(graph), seconds, lag, partial(self._run, clock=clock))
 

@@ -132,7 +132,7 @@ class BaseDecoderTask(Task):
         return (head.unit("root", root), *(block.unit(f"blocks.{i}", specs) for i, specs in enumerate(blocks)))
 
     def _mask_attention(self, block: PassCost) -> PassCost:
-        """Return the block's cost with its executed attention FLOPs reduced by the tiles that the causal mask skips."""
+        """Return a transformer block's cost, with the attention FLOPs that a causal kernel skips marked as not run."""
         assert block.operators is not None
         keys = min(self._window or self._context, self._context)
         share = count_attended_keys(self._context, keys) / keys

@@ -21,11 +21,7 @@ _Key: TypeAlias = "tuple[object, ...]"
 
 
 class RouteCache:
-    """Size-bounded cache of the routes of each sender-receiver pattern; the oldest entries are evicted first.
-
-    Args:
-        network: routes and links; capacities must be constant.
-    """
+    """Size-bounded FIFO cache of the routes of each set of rank pairs, on a network with constant link capacities."""
 
     #: Maximum total size of the cached route sets, in bytes.
     _REMEMBERED = 2**29
@@ -39,7 +35,7 @@ class RouteCache:
         self._last: _Key = ()
 
     def get_routes(self, groups: Index, source: IntArray, target: IntArray) -> AnyRouteSet:
-        """Return the routes of the messages from ranks ``source`` to ranks ``target`` in every process group."""
+        """Return the routes from group rank ``source[i]`` to ``target[i]`` in all ``groups``, rows of global ranks."""
         key = _key(groups, source, target)
         self._update_size(self._last)  # the last entry may have grown by building its per-message routes
         routes = self._known.get(key)

@@ -27,8 +27,7 @@ class SegmentTimes(NamedTuple):
     """Completion times of a batch of concurrent messages in each process group, in seconds from its start.
 
     Attributes:
-        departed: time at which the last message has left its links; shape [groups], or [rounds, groups] for a sequence
-            of batches.
+        departed: time at which the last message has left its links; shape [groups], or [batches, groups] for several.
         arrived: time at which all messages have arrived.
         acknowledged: time at which all senders can have received an acknowledgment.
         empty: whether all messages have zero bytes.
@@ -68,9 +67,9 @@ class _ClusterClass:
         self._rate = min((float(capacities[link]) for link in self.routes[0].links), default=math.inf)
 
     def left(self, sizes: IntArray) -> Floats:
-        """Return the seconds until each message of a cluster has left its links, for each row of byte ``sizes``.
+        """Return the seconds until each of a set of concurrent messages that share links has sent its last byte.
 
-        The input and the result have shape [rows, messages per cluster].
+        Each row of ``sizes``, in bytes, is simulated separately. Input and result have shape [rows, messages].
         """
         if len(self.routes) == 1:
             alone: Floats = np.maximum(sizes * 8.0 / self._rate, compute_window_seconds([self.routes[0].window], sizes))
@@ -96,11 +95,9 @@ class _Cluster(NamedTuple):
 
 
 class RouteSet:
-    """The network routes of one sender-receiver pattern, sent by several process groups that start together.
+    """The network routes of one round of messages, which several process groups start to send at the same time.
 
-    Args:
-        groups: the workers of each group; shape [groups, members].
-        source, target: group ranks of each message's sender and receiver; shape [messages].
+    ``groups`` [groups, group size] holds global ranks. Message i goes from group rank ``source[i]`` to ``target[i]``.
     """
 
     def __init__(self, network: Network, groups: Index, source: IntArray, target: IntArray) -> None:
@@ -137,7 +134,7 @@ class RouteSet:
         return SegmentTimes(last[0], last[1], last[2], empty=not size.any())
 
     def time_rotation(self, turn: SizeRotation, steps: int) -> SegmentTimes:
-        """Time ``steps`` rounds of a ring whose message sizes rotate as in ``turn``; shapes [rounds, groups].
+        """Return the times [steps, groups] of ``steps`` ring rounds; ``turn`` gives the message sizes of each round.
 
         Rotation rarely changes the sizes within a cluster (messages that share links). Equivalent clusters are
         therefore simulated once per distinct combination of sizes, and a round lasts as long as its slowest cluster.
@@ -158,14 +155,11 @@ class RouteSet:
         return SegmentTimes(times[0], times[1], times[2], empty=not turn.sizes.any())
 
     def _views(self, turn: SizeRotation) -> Iterator[tuple[dict[int, Index], Index, Floats]]:
-        """Yield the times of each kind of cluster (messages that share links) as ring message sizes rotate.
+        """Yield (starts, first, times) per kind of cluster (messages that share links) for a ring's sizes ``turn``.
 
-        A cluster that spans several process groups is split by group.
-
-        Yields:
-            The ring position of each cluster's first message, by group; the first position at which each distinct
-            combination of sizes applies; and the last message's departure, arrival and acknowledgment time for each
-            combination, with shape [combinations, 3].
+        Clusters are split by process group. ``starts`` maps a group to the ring position of each cluster's first
+        message. For each distinct combination of message sizes, ``first`` is the first position at which it applies,
+        and ``times`` [combinations, 3] holds the seconds until the last departure, arrival and acknowledgment.
         """
         n = len(turn.sizes)
         changes = np.flatnonzero(turn.sizes != np.roll(turn.sizes, 1))
@@ -189,7 +183,11 @@ class RouteSet:
 
 
 def _latest_times(views: Sequence[tuple[Index, Index, Floats]], shift: Index, places: int) -> Floats:
-    """Return the last departure, arrival and acknowledgment for each ``shift`` of a ring's sizes; shape [3, shifts]."""
+    """Return the seconds until the last departure, arrival and acknowledgment of each ring round; shape [3, rounds].
+
+    Round i rotates the sizes of the ring's ``places`` messages by ``shift[i]``. ``views`` holds one process group's
+    times for each combination of message sizes, from :meth:`RouteSet._views`.
+    """
     latest = np.zeros((3, len(shift)))
     for starts, first, times in views:
         # Number of clusters that start before each position, over two laps to handle wraparound.
@@ -203,12 +201,12 @@ def _latest_times(views: Sequence[tuple[Index, Index, Floats]], shift: Index, pl
 
 
 def _singleton_clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
-    """Yield each message as its own independent cluster, for the case in which no two messages share a link."""
+    """Yield one set per message, for ``routes`` that share no link; each process group sends ``per_group`` of them."""
     return (_Cluster((route,), (number,), number % per_group, (0,)) for number, route in enumerate(routes))
 
 
 def _clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
-    """Yield the connected components of messages that share links."""
+    """Yield the sets of messages connected by shared links; ``routes`` has ``per_group`` entries per process group."""
     first_user: dict[int, int] = {}
     sharers = ((first_user.setdefault(link, n), n) for n, route in enumerate(routes) for link in route.links)
     components: dict[int, list[int]] = {}
@@ -225,7 +223,10 @@ def _clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
 
 
 def _equivalence_key(cluster: _Cluster, capacities: Sequence[float], per_group: int) -> object:
-    """Return a key that is equal for message clusters with the same latencies, link structure and capacities."""
+    """Return a key that is equal for sets of messages with the same latencies, link structure and link capacities.
+
+    ``capacities`` holds the bit/s of every link, and ``per_group`` is the number of messages per process group.
+    """
     if len(cluster.routes) == 1:  # only the bottleneck link matters
         (route,) = cluster.routes
         return *route[1:], min([capacities[link] for link in route.links], default=math.inf)

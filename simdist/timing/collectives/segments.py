@@ -46,18 +46,18 @@ class _PendingCounts:
         self._oldest = 0
 
     def __len__(self) -> int:
-        """Return the number of segments from the oldest incomplete one to the newest."""
+        """Return the number of segments (batches of messages) from the oldest incomplete one to the newest."""
         return len(self._open)
 
     def add(self, messages: int) -> int:
-        """Append a segment that has ``messages`` unfinished messages, and return its index."""
+        """Append a segment (batch of messages) with ``messages`` unfinished messages, and return its index."""
         self._open.append(messages)
         number = self._oldest + len(self._open) - 1
         self._drop_completed()
         return number
 
     def happened(self, number: int) -> None:
-        """Mark one message of segment ``number`` as complete."""
+        """Mark one message as complete in the segment (batch of messages) with index ``number``."""
         self._open[number - self._oldest] -= 1
         self._drop_completed()
 
@@ -89,7 +89,7 @@ class SegmentPipeline:
         self._arriving, self._unacknowledged = _PendingCounts(), _PendingCounts()
 
     def start(self) -> tuple[int, Round] | None:
-        """Start the next segment and return its index and messages, or return None if it must wait."""
+        """Start the next batch of messages; return (index, messages), or None if it must wait or none is left."""
         if self._next is None or self._leaving:
             return None
         before = self._unacknowledged if any(size for *_, size in self._next) else self._arriving
@@ -101,18 +101,18 @@ class SegmentPipeline:
         return self._unacknowledged.add(len(started)), started
 
     def mark_departed(self) -> None:
-        """Record that a message of the latest segment has left its links."""
+        """Record that one message of the batch that :meth:`start` returned last has sent its last byte."""
         self._leaving -= 1
 
     def mark_arrived(self, number: int) -> None:
-        """Record that a message of segment ``number`` has arrived."""
+        """Record the arrival of one message of the batch for which :meth:`start` returned the index ``number``."""
         self._arriving.happened(number)
 
     def mark_acknowledged(self, number: int) -> None:
-        """Record that a message of segment ``number`` has been acknowledged."""
+        """Record the acknowledgment of one message of the batch for which :meth:`start` returned index ``number``."""
         self._unacknowledged.happened(number)
 
     @property
     def is_finished(self) -> bool:
-        """Whether all messages of all segments have arrived."""
+        """Whether all messages of the collective have been sent and have arrived."""
         return self._next is None and not self._arriving

@@ -31,9 +31,8 @@ class AlgorithmSelector:
 
     Args:
         network: provides the worker placement, which topology-aware algorithms use.
-        mesh: number of replicas, of shards and optionally of stages.
-        collectives: a fixed algorithm, or a rule (such as NCCL's) that chooses one by operation, payload size and
-            group.
+        mesh: the sizes of the device mesh: (replicas, shards), optionally followed by stages, tensor and experts.
+        collectives: a fixed algorithm, or a rule (such as NCCL's) that chooses by operation, payload size and group.
     """
 
     def __init__(self, network: Network, mesh: tuple[int, ...], collectives: Collectives) -> None:
@@ -50,7 +49,7 @@ class AlgorithmSelector:
 
     @property
     def has_constant_links(self) -> bool:
-        """Whether :meth:`uncontended_seconds` holds at any time."""
+        """Whether link capacities never change, so that a collective on an idle network always takes equally long."""
         return not self._network.varies
 
     def get_shapes(self, axis: str) -> tuple[GroupShape, ...]:
@@ -134,7 +133,7 @@ class AlgorithmSelector:
         return self._tails[key]
 
     def uncontended_seconds(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
-        """Return the duration of a collective algorithm for one group on an otherwise idle network."""
+        """Return the seconds that collective ``op`` takes with algorithm ``plan`` on an otherwise idle network."""
         stream = plan.stream(op, payload_bytes, len(group), root) if len(group) > 1 else None
         if stream is not None:
             return float(self.load_cache.get_loads([group], stream.edges).seconds(stream)[0])
@@ -161,6 +160,6 @@ def _shape(network: Network, group: Sequence[int]) -> GroupShape:
 
 
 def _renumber(islands: Sequence[object]) -> tuple[int, ...]:
-    """Renumber labels from 0 in order of first appearance, so that process groups with the same layout are equal."""
+    """Renumber the ranks' site, server or NIC labels from 0 by first appearance, so that equal layouts match."""
     numbers: dict[object, int] = {}
     return tuple(numbers.setdefault(island, len(numbers)) for island in islands)

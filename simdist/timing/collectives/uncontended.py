@@ -42,13 +42,12 @@ class CollectiveProgress:
         self.end_times = np.zeros(groups)
         self.max_spread = 0.0
         self._free = np.zeros(groups)
-        #: Per in-flight segment, oldest first: when it and all earlier ones have arrived, and when they are
-        #: acknowledged.
+        #: Per in-flight segment, oldest first: when it and all earlier ones have arrived, and are acknowledged.
         self._arrivals: deque[Floats] = deque(maxlen=in_flight)
         self._acknowledgments: deque[Floats] = deque(maxlen=in_flight)
 
     def next_start(self, *, empty: bool = False) -> Floats:
-        """Return when each process group may send its next batch of messages.
+        """Return when each process group may send its next batch of messages, in seconds into the collective.
 
         An ``empty`` batch (zero bytes) does not wait for the acknowledgment of earlier ones.
         """
@@ -111,13 +110,8 @@ def run_phases(
 ) -> Iterator[AnyRouteSet]:
     """Simulate a collective algorithm's rounds for process groups that start together on idle, constant links.
 
-    Args:
-        book: cache of network routes.
-        groups: the workers of each group; shape [groups, members].
-        course: accumulates each group's times; updated in place.
-
-    Yields:
-        The routes of each round, or sequence of rounds, after it has been simulated.
+    Each phase is a sequence of rounds, and ``groups`` [groups, group size] holds global ranks. After adding the times
+    of one or more rounds to ``course`` in place, this yields their routes, which it takes from the cache ``book``.
     """
     for phase in phases:
         if not phase.steps:
@@ -145,7 +139,10 @@ def _split_sizes(size: IntArray, in_flight: int) -> list[IntArray]:
 def simulate_round(
     network: Network, groups: Sequence[Sequence[int]], transfers: Round, clock: float = 0.0
 ) -> SegmentTimes:
-    """Return the completion times of one round of messages, for process groups that start together on idle links."""
+    """Return the completion times of one round of messages, for process groups that start together on idle links.
+
+    Each group sends the (source rank, target rank, bytes) ``transfers`` at the simulated time ``clock``, in seconds.
+    """
     flows = [(group[source], group[target], size) for group in groups for source, target, size in transfers]
     routes = [network.route(source, target) for source, target, _ in flows]
     arrived = drain(network.sharing, routes, [size for *_, size in flows], clock)

@@ -43,8 +43,8 @@ class ComputeModel:
         links: bytes per second through a worker at which contention saturates; None applies ``contention`` at any rate.
         batch_share: fraction of each recorded forward and backward pass that the worker runs.
         by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
-        operators: times the passes by kind of operator; None times them at the rate of ``training`` work.
-        pass_scale: factor on the estimated time of the passes.
+        operators: per-operator time model of forward and backward; None uses the ``training`` entry of ``rates``.
+        pass_scale: factor on the estimated time of the forward and backward passes.
         host_bytes_per_second: the rate of copies between the device and its host.
     """
 
@@ -77,8 +77,8 @@ class ComputeModel:
         """Return the duration of one operation on a worker with relative speed 1, in seconds.
 
         This is the maximum of arithmetic, memory and kernel launch time (Williams, Waterman & Patterson 2009,
-        Roofline); a launch overlaps with the running kernel. Measured codec times take precedence, and so does the
-        model of operators for a pass.
+        Roofline); a launch overlaps with the running kernel. Measured encoding and decoding times take precedence, and
+        so does the per-operator time model (``operators``) for a forward or backward pass.
         """
         if op.operators is not None and self.operators is not None:
             return self.pass_scale * self.operators.estimate_seconds(op)
@@ -133,15 +133,11 @@ class ComputeModel:
         return seconds
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
-        """Check that the forward and backward passes of ``step`` do the same work as those of earlier ones (``known``).
+        """Return the forward and backward operations of ``step``, or those of earlier steps (``known``) if it has none.
 
-        Only the totals per pass and unit count, because a launched script's passes are cut wherever it communicates.
-
-        Returns:
-            The step's forward and backward operations, or ``known`` if it has none.
-
-        Raises:
-            InputError: if they differ and measured times (``compute.profile``) are used, which describe one fixed step.
+        Raises InputError if the two differ in FLOPs or memory traffic while measured times (``compute.profile``), which
+        describe one fixed step, are used. Only the totals per pass and FSDP unit are compared, because the passes of a
+        user's training script are split wherever it communicates.
         """
         passes = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
         if self.profile is not None and passes and known and _sum_work(passes) != _sum_work(known):
@@ -180,7 +176,7 @@ def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
 
 
 def _sum_work(passes: Iterable[ComputeOp]) -> dict[tuple[str, str], tuple[float, float]]:
-    """Return the total FLOPs and bytes of memory traffic by (pass, FSDP unit)."""
+    """Return the total (FLOPs, bytes of memory traffic), keyed by ("forward" or "backward", FSDP unit name)."""
     groups: dict[tuple[str, str], list[ComputeOp]] = {}
     for op in passes:
         groups.setdefault((op.purpose, op.tensor), []).append(op)

@@ -31,7 +31,7 @@ class VectorizedScheduler:
         self._last = np.full(workers, -np.inf)
 
     def add(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
-        """Schedule a task that is ready at ``ready`` and return its start and end times; all shapes are [workers]."""
+        """Schedule ``seconds`` of work, no earlier than time ``ready``; return (start, end) seconds, all [workers]."""
         begin, end = ready, ready + seconds
         if (self._last > ready).any():
             begin, end = self._fill_gaps(ready, seconds)
@@ -66,7 +66,7 @@ class VectorizedScheduler:
 
 
 class ScalarScheduler:
-    """:class:`VectorizedScheduler` for a single worker, with bitwise the same results."""
+    """Preemptive scheduler of one worker's compute tasks, bitwise equal in results to :class:`VectorizedScheduler`."""
 
     def __init__(self) -> None:
         #: The (start, end) of each scheduled task, ordered by start, and the latest end up to each of them.
@@ -76,7 +76,7 @@ class ScalarScheduler:
         self._solid = (0.0, 0.0)
 
     def add(self, ready: float, seconds: float) -> tuple[float, float]:
-        """Schedule a task that is ready at ``ready`` and return its start and end times."""
+        """Schedule ``seconds`` of work to start no earlier than time ``ready``; return its (start, end) in seconds."""
         if not seconds:
             return ready, ready
         spans, latest = self._spans, self._latest
@@ -122,10 +122,7 @@ class ScalarScheduler:
 class DeviceScheduler:
     """Event-driven preemptive scheduler of one worker's compute tasks; a lower task index has priority.
 
-    It gives the same times as :class:`VectorizedScheduler`.
-
-    Args:
-        over: callback invoked with a task's index and start time when the task ends.
+    It gives the same times as :class:`VectorizedScheduler`, and calls ``over(task index, start time)`` as a task ends.
     """
 
     def __init__(self, carrier: SimulatedTransport, over: Callable[[int, float], None]) -> None:
@@ -139,7 +136,7 @@ class DeviceScheduler:
         self._generation = 0
 
     def add(self, number: int, seconds: float) -> None:
-        """Queue a task, which runs whenever no task with a lower index is pending."""
+        """Queue ``seconds`` of work as task ``number``, which runs whenever no task with a lower number is pending."""
         now = self._carrier.now
         if not seconds:
             self._carrier.call_at(now, partial(self._on_end, number, now))

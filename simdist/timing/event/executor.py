@@ -21,12 +21,9 @@ from simdist.timing.graph.tasks import StepGraph
 
 @dataclass(slots=True)
 class GraphState:
-    """Execution state of one worker's task graph.
+    """Execution state of one worker's task graph, in which ``remaining`` tasks are unfinished.
 
-    Attributes:
-        seconds: duration of each compute or sleep task.
-        pending_deps: number of unfinished dependencies of each task.
-        remaining: number of unfinished tasks.
+    Task i has ``pending_deps[i]`` unfinished dependencies, and lasts ``seconds[i]`` if it computes or sleeps.
     """
 
     graph: StepGraph
@@ -36,11 +33,7 @@ class GraphState:
 
 
 class GraphExecutor(ABC):
-    """Base class for event-driven executors that run one task graph at a time on each worker.
-
-    Args:
-        carrier: provides the current time, timers and message transport.
-    """
+    """Base of event-driven executors of one task graph at a time per worker; ``carrier`` runs timers and messages."""
 
     def __init__(self, workers: int, carrier: SimulatedTransport) -> None:
         self._carrier = carrier
@@ -54,10 +47,10 @@ class GraphExecutor(ABC):
 
     @abstractmethod
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
-        """Handle the end of a task that started at time ``begun``."""
+        """Handle the end of the worker's task with index ``number``, which started at ``begun`` simulated seconds."""
 
     def _launch(self, worker: int, graph: StepGraph, seconds: list[float]) -> None:
-        """Start executing a graph on a worker at the current time."""
+        """Start executing ``graph`` on a worker now; ``seconds`` holds the duration of each compute or sleep task."""
         waits = list(map(len, graph.dependencies))
         self._running[worker] = GraphState(graph, seconds, waits, len(waits))
         self._ready.extend((worker, number) for number, count in enumerate(waits) if not count)

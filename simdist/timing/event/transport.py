@@ -50,7 +50,7 @@ class SimulatedTransport:
         self._deferred: Callable[[], None] | None = None
 
     def call_at(self, time: float, action: Callable[[], None]) -> None:
-        """Schedule ``action`` for ``time``; actions with equal times run in the order they were scheduled."""
+        """Schedule ``action`` for ``time``, in simulated seconds; ties run in the order they were scheduled."""
         self._count += 1
         heapq.heappush(self._timers, (time, self._count, action))
 
@@ -62,7 +62,7 @@ class SimulatedTransport:
             action()
 
     def next_time(self) -> float | None:
-        """Return the time of the next event, or None if no event is pending."""
+        """Return the time of the next timer or transfer event in simulated seconds, or None if none is pending."""
         flow, timers = self._flows.next_time(), self._timers
         return timers[0][0] if timers and (flow is None or timers[0][0] <= flow) else flow
 
@@ -79,13 +79,13 @@ class SimulatedTransport:
             self._arrivals.pop(flow)()
 
     def send_message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
-        """Send ``size`` bytes from one worker to another."""
+        """Start sending ``size`` bytes from worker ``source`` to ``target``, and call ``arrived`` on delivery."""
         self._start(self._network.route(source, target), size, arrived)
 
     def stream_message(
         self, source: int, target: int, size: int, departed: Callable[[], None], arrived: Callable[[], None]
     ) -> None:
-        """Like :meth:`send_message`, but also call ``departed`` when the last byte has left the sender."""
+        """Send ``size`` bytes; call ``departed`` when the last has left ``source``, and ``arrived`` on delivery."""
         route = self._network.route(source, target)
 
         def on_departure() -> None:
@@ -95,7 +95,7 @@ class SimulatedTransport:
         self._start(Route(route.links, 0.0, route.word, route.window), size, on_departure)
 
     def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
-        """Send a process group's collective in pipelined ``segments``, and call ``over`` when all have arrived."""
+        """Send a collective's messages, paced by ``segments``, among ranks ``group``; call ``over`` when it ends."""
         if segments.only_round:
             self._send_round(group, segments.only_round, segments.tail, over)
             return
@@ -136,11 +136,10 @@ class SimulatedTransport:
     def defer_collective(
         self, send: Callable[[Callable[[], None]], None], seconds: Callable[[], float], over: Callable[[], None]
     ) -> None:
-        """Skip the flows of a collective for as long as it has the network to itself.
+        """Start a collective, but simulate its individual messages only if other traffic overlaps with it.
 
-        Args:
-            send: sends the collective, given what to call at its end. If other traffic begins, it runs backdated.
-            seconds: returns its duration on the idle network, after which ``over`` is called otherwise.
+        Without other traffic, ``over`` is called after ``seconds()``, the duration on an idle network. Otherwise
+        ``send(over)`` sends the messages, backdated to the collective's start, and calls ``over`` at its end.
         """
         if self._arrivals or self._deferred:
             send(over)
@@ -161,7 +160,7 @@ class SimulatedTransport:
         self.call_at(self.now + seconds(), end)
 
     def _catch_up(self, send: Callable[[], None]) -> None:
-        """Simulate the deferred collective up to the present. The flow simulator has not advanced since it began."""
+        """Call ``send`` to start a deferred collective at the time flow simulation paused; run it up to now."""
         now, timers = self.now, self._timers
         self._timers, self._deferred = [], None
         send()

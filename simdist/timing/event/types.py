@@ -20,7 +20,7 @@ Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
 
 class OpPosition(NamedTuple):
-    """Identifier of an operation: number ``item`` in the ``wave``-th set that ``worker`` issued together, from 0."""
+    """Position of the ``item``-th operation in a worker's ``wave``-th batch of concurrent operations, both from 0."""
 
     worker: int
     wave: int
@@ -29,7 +29,7 @@ class OpPosition(NamedTuple):
 
 @dataclass(frozen=True)
 class Event:
-    """A completed operation with its simulated start and end time.
+    """A completed operation with its simulated start and end time in seconds.
 
     Attributes:
         op: the operation's description, without tensors.
@@ -95,7 +95,7 @@ class WorkerUsage:
 
 
 class LazyAxisTable(dict[str, T]):
-    """A dict with an entry for each mesh axis, which adds the entry of a subgroup when it is first looked up."""
+    """A dict from a mesh axis or subgroup name to ``build(name)``, which adds missing entries on first lookup."""
 
     def __init__(self, build: Callable[[str], T], more_axes: Iterable[str] = ()) -> None:
         super().__init__({axis: build(axis) for axis in ("replicas", "shards", "workers", *more_axes)})

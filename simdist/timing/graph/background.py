@@ -31,8 +31,8 @@ class InFlight(NamedTuple):
     """A non-blocking collective that has not ended on all workers when the next step starts.
 
     Attributes:
-        tags: the transfers that it belongs to; several if they were started together.
-        start: its equivalent start time on each worker, in seconds from the start of the next step; may be negative.
+        tags: the IDs of the async handles that wait for it; several if their transfers were started together.
+        start: its start on each worker plus its contention delay so far, in seconds into the next step; may be < 0.
     """
 
     task: GraphTask
@@ -45,9 +45,9 @@ class DetachedGraph:
     """A task graph whose non-blocking collectives are off the critical path.
 
     Attributes:
-        transfers: the tags of each non-blocking collective, by task index.
-        waits: the tag that each waiting task waits for, by task index.
-        joined: the results of :func:`_join_transfers`, by the earlier transfers.
+        transfers: the IDs of the async handles of each non-blocking collective, by task index.
+        waits: the ID of the handle that each waiting task waits for, by task index.
+        joined: cache of this graph extended by the unfinished collectives of earlier steps (:func:`_join_transfers`).
     """
 
     graph: StepGraph
@@ -62,7 +62,7 @@ def has_handles(step: StepOps) -> bool:
 
 
 def detach_transfers(graph: StepGraph) -> DetachedGraph:
-    """Move the collectives between ``begin`` and ``detach`` to the background stream. Task indices do not change."""
+    """Return ``graph`` with its non-blocking collectives moved to a background stream; task indices do not change."""
     if not has_handles(graph.step):
         return DetachedGraph(graph, {}, {})
     if graph not in _detached:
@@ -123,7 +123,8 @@ def simulate_with_background(
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
-        clock: absolute simulated time at the start of the step.
+        clock: absolute simulated seconds at the start of the step.
+        run: returns the task times of a graph, given (graph, seconds, lag, clock).
     """
     # Simulators start at zero, so move the origin back and let sleeps release each task at its time.
     shift = -min([0.0, *(min(transfer.start) for transfer in earlier)])
@@ -153,7 +154,10 @@ def simulate_with_background(
 def _join_transfers(
     detached: DetachedGraph, earlier: tuple[InFlight, ...]
 ) -> tuple[StepGraph, dict[int, frozenset[int]]]:
-    """Return the graph preceded by the earlier transfers and their gates, and the tags of all transfers by index."""
+    """Prepend the unfinished collectives of ``earlier`` steps to a graph, each after a sleep that sets its start time.
+
+    Returns the new graph, and the IDs of the async handles of each non-blocking collective, by task index.
+    """
     key = tuple((transfer.task, transfer.tags) for transfer in earlier)
     if key not in detached.joined:
         tasks, tags = [_make_gate(0)], dict[int, frozenset[int]]()

@@ -26,7 +26,7 @@ _EARLY_CHECKS = (32, 128, 512)
 
 
 class _GroupClass(NamedTuple):
-    """The process groups that consist of the same worker classes, with their times and links in one collective."""
+    """The links, TCP slow-start delay and duration (in seconds) of process groups equivalent in one collective."""
 
     members: tuple[int, ...]
     delay: float
@@ -35,7 +35,7 @@ class _GroupClass(NamedTuple):
 
 
 class ClassEvaluator:
-    """Calculator of task times on constant links, for one worker of each class with equal start and task durations.
+    """Calculator of task times on constant links, which evaluates workers with equal ``seconds`` and ``lag`` once.
 
     Args:
         seconds: duration of each compute or sleep task, and zero for collectives; shape [tasks, workers].
@@ -51,10 +51,9 @@ class ClassEvaluator:
         self._uses: list[LinkUse] = []
 
     def run(self) -> TaskTimes | None:
-        """Return the task times, or None if collectives contend for a link.
+        """Return each task's start and end on each worker, or None if collectives contend for a link.
 
-        Raises:
-            WorkersDifferError: if there are too many classes, or the workers of one may get different times.
+        Raises WorkersDifferError unless the workers form at most ``MAX_CLASSES`` sets with provably equal times.
         """
         self._classify_workers()
         origin: list[float] = self._lag[self._first].tolist()
@@ -84,7 +83,7 @@ class ClassEvaluator:
         return TaskTimes(self._spread(first[1:]), self._spread(last[1:]), last.max(axis=0)[self._class_of])
 
     def _spread(self, times: Floats) -> Floats:
-        """Return each worker's column of its class's ``times``; a read-only view if there is only one class."""
+        """Expand ``times`` [tasks, sets of equivalent workers] to [tasks, workers]; a read-only view for one set."""
         if len(self._first) == 1:
             return np.broadcast_to(times, self._seconds.shape)
         return times.take(self._class_of, axis=1)
@@ -101,7 +100,11 @@ class ClassEvaluator:
             self._first.append(int(left[0]))
 
     def _time_collective(self, task: GraphTask, durations: list[float], begin: list[float], end: list[float]) -> bool:
-        """Replace the ready times in ``begin`` and ``end`` by a collective's; False means it needs event simulation."""
+        """Write a collective's times into ``begin`` and ``end``, or return False if it needs an event simulation.
+
+        Each list has one entry per set of equivalent workers. On entry, ``begin`` and ``end`` hold the seconds at which
+        they reach the collective, and ``durations`` is ``SKIPPED`` for those that send nothing.
+        """
         op = task.collective
         assert op is not None
         if durations == [SKIPPED]:  # all workers skip it together, so it does not matter which links it would use
@@ -129,7 +132,10 @@ class ClassEvaluator:
         return True
 
     def _classify_groups(self, task: GraphTask) -> tuple[list[_GroupClass], Index | None] | None:
-        """Return a collective's classes of groups, and its links if groups share any; None without a closed form."""
+        """Return (times of each set of equivalent process groups, links) for a collective; None without a closed form.
+
+        The second entry holds the indices of all of the collective's links, or is None if no two groups share a link.
+        """
         op, planner = task.collective, self._timer.planner
         assert op is not None
         if (kinds := self._axes.get(op.axis)) is None:

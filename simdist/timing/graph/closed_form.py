@@ -34,8 +34,7 @@ class TaskTimes:
     """Start and end time of each task on each worker, in seconds from the start of the step.
 
     Attributes:
-        begin: start times; a collective starts when its last rank reaches it. Shape [tasks, workers].
-        end: end times; shape [tasks, workers].
+        begin, end: start and end times; shape [tasks, workers]. A collective starts when its last rank reaches it.
         finish: time at which each worker has finished all of its tasks; shape [workers].
     """
 
@@ -91,7 +90,10 @@ class ClosedFormEvaluator:
         return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._links) else None
 
     def _time_collective(self, task: GraphTask, seconds: Floats, ready: Floats, begin: Floats, end: Floats) -> bool:
-        """Write a collective's per-worker times into ``begin`` and ``end``; False means it needs event simulation."""
+        """Write a collective's times into ``begin`` and ``end``, or return False if it needs an event simulation.
+
+        Worker i reaches the collective at ``ready[i]`` seconds, and sends nothing if ``seconds[i]`` is ``SKIPPED``.
+        """
         op = task.collective
         assert op is not None
         groups = self._groups.index[op.axis]
@@ -129,7 +131,7 @@ class ClosedFormEvaluator:
 
 
 def is_uncontended(uses: Iterable[LinkUse], num_links: int) -> bool:
-    """Return whether no link is used by two collectives at the same time."""
+    """Return whether no two collectives use a link at the same time, given each one's (start, end, link indices)."""
     ordered = sorted(uses, key=itemgetter(0, 1))
     if all(earlier[1] <= later[0] for earlier, later in pairwise(ordered)):
         return True

@@ -57,7 +57,7 @@ class FlowReplay(GraphExecutor):
         watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
         lump: simulate one representative of each set of workers, process groups and messages that behave identically.
             This is faster and gives the same times.
-        symmetries: the symmetries found on networks that differ from this one only in their link capacities.
+        symmetries: cache of the sets found for ``lump``, shared by networks that differ only in their link capacities.
     """
 
     def __init__(
@@ -202,7 +202,7 @@ def find_symmetry(
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
-        known: earlier results for the same routes, which the search depends on only through its initial colors.
+        known: cache for networks with the same routes; only which capacities and times are equal affects a result.
     """
     collectives: dict[tuple[str, str, int, int], GraphTask] = {}
     for task in graph.tasks:

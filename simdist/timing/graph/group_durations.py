@@ -15,7 +15,10 @@ from simdist.timing.graph.task_durations import TimedGraph
 def time_groups(
     costs: TimedGraph, groups: MeshGroups, compute: ComputeModel, contention: ContentionModel
 ) -> TimedGraph:
-    """Return ``costs`` with each worker's own encoding, decoding and kernel times in place of the largest group's."""
+    """Return the task durations ``costs``, corrected for collectives whose payload differs between process groups.
+
+    Each worker gets the encoding, decoding and communication kernel times of its own group instead of the largest.
+    """
     if not costs.graph.is_unequal:
         return costs
     seconds = np.array(costs.by_worker or [costs.seconds] * compute.workers)

@@ -39,10 +39,9 @@ def find_sections(graph: StepGraph) -> list[slice]:
 
 
 def split_at_barriers(graph: StepGraph, merges: bool = False) -> Sections:
-    """Return each section of :func:`find_sections` as a slice of task indices and a subgraph.
+    """Split a graph wherever all later tasks depend on all earlier ones; return (task slice, subgraph) pairs.
 
-    Args:
-        merges: whether to join consecutive sections that have at most one collective, and thus no contention.
+    ``merges`` joins consecutive sections that each have at most one collective, and thus no contention.
     """
     known = _sections.setdefault(graph, {})
     if merges not in known:

@@ -37,7 +37,7 @@ _SIZE = itemgetter(2)
 
 
 def list_patterns(rounds: Rounds) -> Iterator[tuple[RankPairs, bool]]:
-    """Yield the rank pairs of each round that has messages, and whether these are all of one size."""
+    """Yield each nonempty round's (sender, receiver) rank pairs, and whether its messages all have the same size."""
     for transfers, _ in rounds:
         if transfers:
             yield tuple(map(_PAIR, transfers)), len(set(map(_SIZE, transfers))) == 1
@@ -74,8 +74,8 @@ class StepSymmetry:
 
     Args:
         patterns: the sender-receiver pairs of all rounds of the step's collectives.
-        ways: per mesh axis, the colors of the process groups by their collective algorithms.
-        workers: the colors of the workers by their start times and task durations.
+        ways: per mesh axis, a label for each process group, equal for groups that use the same collective algorithms.
+        workers: a label for each worker, equal for workers with the same start time and task durations.
     """
 
     def __init__(
@@ -124,11 +124,11 @@ class StepSymmetry:
 
     @property
     def messages(self) -> range:
-        """The index range of the classes of messages with identical timing."""
+        """``range(n)``, where n is the number of sets of messages with identical timing in the step."""
         return range(len(self._routes))
 
     def with_capacities(self, network: Network) -> StepSymmetry:
-        """Return these classes on a network with the same routes, in which the same links have equal capacities."""
+        """Return a copy with the link capacities of ``network``; routes, and which links are equal, must match."""
         other = copy(self)
         other.sharing = self._build_sharing(network)
         return other
@@ -137,7 +137,7 @@ class StepSymmetry:
         return Sharing(network.capacities[self._links], names=[network.links[link] for link in self._links.tolist()])
 
     def group(self, axis: str, of_class: int) -> tuple[int, tuple[int, ...]]:
-        """Return the process group that is simulated on behalf of a class of equivalent workers.
+        """Return the process group that is simulated on behalf of the class ``of_class`` of equivalent workers.
 
         The result is the group's index on the mesh axis and the classes of the workers in it.
         """
@@ -211,20 +211,15 @@ class _PatternMessages:
         )
 
     def colour(self, group: Mapping[str, Colors], links: Colors) -> None:
-        """Split the classes (colors) of messages by the classes of their process groups and links."""
+        """Relabel the messages so that equal labels imply equal labels of their process ``group`` and ``links``."""
         crossed = np.zeros(len(self.alike), dtype=np.uint64)
         np.add.at(crossed, self.message, hash_colors(links[self.link] + hash_colors(self.hop)))
         self.colours = refine(refine(self.alike, group[self.axis][self.group]), crossed)
 
     def classes(self, link: Index, class_of: Index, routes: list[Route]) -> Index:
-        """Append one route per class of equivalent messages to ``routes``, and return each message's class.
+        """Append one route per set of equivalent messages to ``routes``; return each message's index in ``routes``.
 
-        Args:
-            link: a representative link of each link class.
-            class_of: the class of each link.
-
-        Returns:
-            Class indices of shape [groups, messages].
+        The result has shape [groups, messages]. Link i is represented by the equivalent link ``link[class_of[i]]``.
         """
         _, first, which = np.unique(self.colours, return_index=True, return_inverse=True)
         which = which.reshape(-1)

@@ -62,7 +62,7 @@ class TimedGraph:
 
 
 def build_graph(step: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
-    """Return the task graph of a step from ``known``, the graphs under this policy, adding it if it is missing."""
+    """Return the task graph that the policy ``overlap`` builds for ``step``, using ``known`` as its cache."""
     graph = known.get(step)
     if graph is None:
         graph = known[step] = overlap.graph(step)
@@ -74,8 +74,7 @@ def build_timed_graph(
 ) -> TimedGraph:
     """Build the task graph of a training step and estimate the durations of its compute and sleep tasks.
 
-    Raises:
-        InputError: if the measured compute times name an FSDP unit that is not in the step.
+    Raises InputError if the measured compute times name an FSDP unit that is not in the step.
     """
     return time_tasks(step, overlap.graph(step), compute, contention)
 
@@ -83,10 +82,10 @@ def build_timed_graph(
 def time_tasks(
     step: StepOps, graph: StepGraph, compute: ComputeModel, contention: ContentionModel, skips: bool = False
 ) -> TimedGraph:
-    """Return the result of :func:`build_timed_graph`, given the graph that the overlap policy built for ``step``.
+    """Estimate the seconds of each compute and sleep task in ``graph``, the task graph of the training step ``step``.
 
-    Args:
-        skips: whether a worker with a share of the batch skips micro-batches, instead of shortening each.
+    ``contention`` gives the compute time lost to communication kernels. If ``skips`` is true, a worker with a smaller
+    batch than the others skips micro-batches instead of shortening each.
     """
     kernels: dict[int, float] = {}
     if compute.contention:
@@ -113,7 +112,7 @@ def _estimate_durations(step: StepOps, graph: StepGraph, compute: ComputeModel, 
 
 
 def _estimate_own_work(step: StepOps, graph: StepGraph, compute: ComputeModel, kernels: Collection[int]) -> Floats:
-    """Return the durations that do not depend on the network, and zero for the ``kernels`` of collectives."""
+    """Return the seconds of each task; zero for communication and for its GPU kernels (task indices ``kernels``)."""
     op_seconds = compute.step_seconds(step)
     seconds = np.zeros(len(graph.tasks))
     for number, task in enumerate(graph.tasks):
@@ -128,7 +127,7 @@ def _estimate_own_work(step: StepOps, graph: StepGraph, compute: ComputeModel, k
 
 
 def _share_seconds(task: GraphTask, whole: float, compute: ComputeModel) -> float:
-    """Return the duration of a task's part of operations that take ``whole`` seconds, but at least its launches'."""
+    """Return ``task.share * whole`` seconds, raised to the task's kernel launch time but never above ``whole``."""
     if task.share == 1:
         return whole
     launches = compute.launch_seconds * sum(op.kernels for op in task.ops if isinstance(op, ComputeOp))

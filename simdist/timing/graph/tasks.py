@@ -49,8 +49,7 @@ class GraphTask:
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
         coded: for an encoding or decoding task, its collectives if their sizes differ by process group; else empty.
         collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
-        is_diagnostic: whether the collective only gathers diagnostics, which synchronizes workers but costs no bytes or
-            time.
+        is_diagnostic: whether the collective only gathers diagnostics; it synchronizes at no cost in bytes or time.
         payload_bytes: total payload of the task's collectives.
         is_unequal: whether sizes differ between process groups. ``ops`` then holds the largest sizes.
     """
@@ -169,7 +168,10 @@ class GraphBuilder:
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add concurrent tasks for the operations ``step[i]``, i in ``waves``; return the indices of the last tasks."""
+        """Add concurrent tasks for the operations ``step[i]``, i in ``waves``; return the indices of the last tasks.
+
+        They wait for the tasks ``after``. Collectives run on the stream ``stream(op)``, computations on ``compute``.
+        """
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
     def add_items(

@@ -25,7 +25,7 @@ Items: TypeAlias = "list[StepItem]"
 
 @dataclass
 class Stage:
-    """The local work of a bucket, by wave in order, and the messages between replicas that follow it."""
+    """A gradient bucket's work within a replica, by issue order, and the cross-replica collectives that follow it."""
 
     local: dict[int, Items] = field(default_factory=dict)
     exchange: Items = field(default_factory=list)
@@ -42,11 +42,10 @@ def crosses_replicas(op: Op) -> bool:
 
 
 def build_stages(waves: Sequence[Items], find_bucket: Callable[[str], int]) -> dict[int, list[Stage]]:
-    """Return the stages of each bucket that has work.
+    """Split operations by gradient bucket, and then into stages: local work followed by cross-replica collectives.
 
-    Args:
-        waves: operations that all have a scope, in the order of issue.
-        find_bucket: returns the bucket of an FSDP unit. Later buckets have greater numbers.
+    ``waves`` lists sets of concurrent operations in issue order; each operation must name its parameters (``scope``).
+    ``find_bucket`` maps an FSDP unit to its bucket number, greater for later buckets. Buckets without work are omitted.
     """
     #: By parameter, the bucket of its latest operation, and how many exchanges that one ends after.
     buckets: dict[int, int] = {}
@@ -70,7 +69,10 @@ def build_stages(waves: Sequence[Items], find_bucket: Callable[[str], int]) -> d
 
 
 def _assign_buckets(scope: Scope, buckets: dict[int, int], find_bucket: Callable[[str], int]) -> Counter[int]:
-    """Return how many of an operation's parameters each bucket handles, and record their new ``buckets``."""
+    """Return how many of an operation's parameters (``scope``) each gradient bucket handles.
+
+    ``buckets`` maps parameters to buckets, by default ``find_bucket(FSDP unit)``, and is updated in place.
+    """
     ready = sorted(
         (buckets[parameter] if parameter in buckets else find_bucket(unit), parameter)
         for parameter, unit in zip(scope.parameters, scope.units, strict=True)
@@ -85,7 +87,7 @@ def _assign_buckets(scope: Scope, buckets: dict[int, int], find_bucket: Callable
 
 
 def _divide(item: StepItem, scope: Scope, counts: Counter[int]) -> Iterator[tuple[int, StepItem]]:
-    """Yield each bucket with its part of an operation."""
+    """Yield (gradient bucket, its part of ``item``); a bucket has ``counts[bucket]`` of the parameters ``scope``."""
     total = len(scope.parameters)
     done = 0
     for bucket, count in counts.items():

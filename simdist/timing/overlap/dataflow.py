@@ -19,7 +19,7 @@ from simdist.timing.overlap.policy import overlaps
 
 @dataclass
 class _Stretch:
-    """Passes, if any, and the following waves up to the first that may depend on all earlier work."""
+    """Consecutive forward and backward passes, if any, and the operations after them up to the next barrier."""
 
     passes: list[RecordedPass] = field(default_factory=list)
     waves: list[int] = field(default_factory=list)
@@ -34,12 +34,13 @@ class Dataflow(FSDP):
     together unless one depends on another: AdamW needs one exchange, and Orth-Dion two. ``simdist.optim`` runs this
     schedule with the argument ``buckets``.
 
-    Whatever needs all gradients at once postpones the updates, and with them an optimizer's factors, until the backward
-    pass has ended: ``clip_grad_norm``, SAM, robust aggregation, a gradient hook or an adaptive rank.
+    Whatever needs all gradients at once postpones the updates, and with them an optimizer's low-rank factors, until
+    the backward pass has ended: ``clip_grad_norm``, SAM, robust aggregation, a gradient hook or an adaptive rank.
 
     Attributes:
         buckets: number of buckets, with equally many units each. With 1, nothing is sent during the backward pass.
-            More buckets leave fewer bytes for the end, but launch more kernels and can leave owners of matrices idle.
+            More buckets leave fewer bytes for the end, but launch more kernels and idle the ranks that update none of a
+            bucket's matrices.
         in_turn: whether a bucket starts only once the previous one has begun its last exchange, and the buckets' final
             updates follow the backward pass in order. ``simdist.optim`` does so, because NCCL needs the same order of
             collectives on all ranks. With two exchanges, each bucket then adds the link's latency, so fewer buckets
@@ -115,7 +116,7 @@ class Dataflow(FSDP):
         return last
 
     def _find_last_passes(self, step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:
-        """Return, for each unit with a backward pass, the index of the pass that completes its bucket."""
+        """Map each FSDP unit with a backward pass to the index in ``passes`` that completes its gradient bucket."""
         completed = {
             op.tensor: number
             for number, one in enumerate(passes)
@@ -145,16 +146,16 @@ def _split_at_barriers(step: StepOps) -> Iterator[_Stretch | BarrierWave]:
 
 
 def _count_early_stages(stages: Sequence[Stage], is_last: bool) -> int:
-    """Return how many of a bucket's stages run before any bucket's final update.
+    """Return how many of a gradient bucket's stages (local work, then collectives) precede all final updates.
 
-    These reach up to its last exchange. The last bucket issues only its first, which the other buckets' updates hide.
+    They extend to its last cross-replica exchange, or if ``is_last`` to its first, which other buckets' updates hide.
     """
     counts = [index + 1 for index, stage in enumerate(stages) if stage.exchange] or [0]
     return counts[0] if is_last else counts[-1]
 
 
 def _add_stages(builder: GraphBuilder, stages: Sequence[Stage], last: tuple[int, ...], name: str) -> tuple[int, ...]:
-    """Add the tasks of one bucket, which start after the tasks ``last``, and return those that end it."""
+    """Add a gradient bucket's tasks after tasks ``last``, on streams with suffix ``name``; return its final tasks."""
     for stage in stages:
         last = _add_exchange(builder, stage, _add_local_work(builder, stage, last, name), name)
     return last
@@ -177,6 +178,6 @@ def _is_diagnostic(item: StepItem) -> bool:
 
 
 def _has_scopes(step: StepOps, wave: int) -> bool:
-    """Return whether each operation of a wave has a scope or only collects diagnostics."""
+    """Return whether each operation in ``step[wave]`` names the parameters it uses or only collects diagnostics."""
     items = (StepItem((wave, place), op) for place, op in enumerate(step[wave]))
     return all(get_scope(item.op) is not None or _is_diagnostic(item) for item in items)

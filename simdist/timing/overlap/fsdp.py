@@ -52,10 +52,10 @@ class FSDP(PassOverlap):
         before: tuple[int, ...],
         follow: Callable[[int, tuple[int, ...]], tuple[int, ...]],
     ) -> tuple[int, ...]:
-        """Do as :meth:`add_passes`, and let ``follow`` add further tasks after each pass and its reductions.
+        """Add FSDP's tasks for ``passes`` after the tasks ``before``; return the task indices that later work awaits.
 
-        Args:
-            follow: takes the index of the pass and the tasks that end it, and returns the last tasks that it added.
+        ``follow(pass index, indices of its last tasks)`` is called after each forward or backward pass and its gradient
+        reductions. It may add further tasks, and returns the indices of the last ones that it added.
         """
         computed: list[tuple[int, ...]] = []
         #: The tasks that must end before each pass starts, by pass index.

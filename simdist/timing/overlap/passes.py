@@ -86,7 +86,7 @@ class PassOverlap(Overlap):
 
 
 def split_into_passes(step: StepOps) -> list[StepSection]:
-    """Split a step, in order, into runs of forward and backward passes and the other operations between them."""
+    """Split a step, in order, into lists of consecutive forward and backward passes and the operations in between."""
     result: list[StepSection] = []
     gathers: list[int] = []
     for number, wave in enumerate(step):
