@@ -121,9 +121,8 @@ class BackwardOverlap:
     def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
         """Complete and apply the optimizer step that began during backward; return False if it must be recomputed.
 
-        Args:
-            stacks: The stacks of same-shaped parameters that the step updates.
-            grads: This rank's gradient shard of each parameter, zero-padded to the same length on all ranks.
+        ``stacks`` holds the parameters to update, batched by shape. ``grads`` maps each parameter to this rank's
+        gradient shard, zero-padded to the same length on all ranks. The result is also False if no step had begun.
         """
         if not self._started:
             self._stacks = []

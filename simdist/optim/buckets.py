@@ -20,11 +20,10 @@ _LAST_ROLES = ("embedding", "head")
 
 
 def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: int) -> dict[Tensor, int]:
-    """Assign each parameter to one of ``count`` gradient buckets. Backward is expected to complete bucket 0 first.
+    """Return each parameter's bucket index, below ``count``. Backward is expected to complete bucket 0 first.
 
-    Args:
-        groups: Maps each parameter, in the order of the model, to the index of its group in ``param_groups``.
-        roles: The kind of parameter in each group. An ``embedding`` or ``head`` goes in the last bucket.
+    ``groups`` maps each parameter, in model order, to the index of its group in ``param_groups``. ``roles`` has the
+    kind of parameter in each group; an ``embedding`` or ``head`` goes in the last bucket.
     """
     sizes = Counter(groups.values())
     later = sizes.copy()

@@ -113,7 +113,10 @@ def select_entries(
 
 
 def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> None:
-    """Raise InputError if ``entry``, parameter ``name``'s loaded state, has a step count but empty lazy buffers."""
+    """Raise InputError if loaded optimizer state has a nonzero step count but lacks the buffers that step 1 creates.
+
+    ``entry`` is the state of the parameter ``name``, one of the same-shaped parameters in ``stack``.
+    """
     fields = describe_fields(stack)
     counts = [entry.get(field.key) for field in fields if field.kind == "scalar"]
     for field in fields:

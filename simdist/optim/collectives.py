@@ -42,12 +42,9 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
 class ProgramRun(Generic[T]):
     """Runs the coroutine ``program``, executing the collectives that it awaits on the process groups in ``groups``.
 
-    Args:
-        factor_dtype: The dtype in which low-rank factors are sent and summed, or None for their own dtype.
-        fuses: Whether to merge concurrent all-gathers, or all-reduces, on a process group into one, to save latency.
-
-    Attributes:
-        exchanges: The number of rounds of collectives issued so far between data-parallel replicas.
+    Low-rank factors, as in Dion, are sent and summed in ``factor_dtype``, or in their own dtype if it is None. With
+    ``fuses``, concurrent all-gathers, or all-reduces, on a process group are merged into one to save latency. The
+    attribute ``exchanges`` counts the rounds of concurrent collectives issued so far between data-parallel replicas.
     """
 
     def __init__(
@@ -96,7 +93,10 @@ class ProgramRun(Generic[T]):
 
 
 def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
-    """Run a coroutine's collectives on ``groups``; return its result. Cast low-rank factors to ``factor_dtype``."""
+    """Run the coroutine ``program``, executing the collectives that it awaits on ``groups``, and return its result.
+
+    An optimizer's low-rank factors, as in Dion, are sent in ``factor_dtype``, or in their own dtype if it is None.
+    """
     return ProgramRun(program, groups, factor_dtype).finish()
 
 

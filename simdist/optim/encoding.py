@@ -49,7 +49,7 @@ class _Arguments(Settings):
 
 
 class Target(NamedTuple):
-    """A stack of same-shaped parameters with their kind (matrix, embedding, head or vector) and learning rate."""
+    """A batch of same-shaped parameters with their ``role`` (matrix, embedding, head or vector) and learning rate."""
 
     stack: ParamStack
     role: str
@@ -57,20 +57,17 @@ class Target(NamedTuple):
 
     @classmethod
     def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
-        """Bundle a batch of parameters with its group's ``role`` and ``lr``; role ``stacked`` becomes ``matrix``."""
+        """Bundle the parameters ``stack`` with their kind and ``lr``; ``stacked`` (experts) counts as ``matrix``."""
         return cls(stack, "matrix" if role == "stacked" else role, lr)
 
 
 class Encoding:
     """Compresses what an optimizer sends, with stateless codecs (quantizers) and a stateful gradient compressor.
 
-    Attributes:
-        step: The number of the current step. It seeds the random numbers of stochastic codecs.
-        purpose: A label for the compressor's collectives, such as ``grad_reduce``. It is also part of that seed.
-        interval: Training steps per step of this optimizer; more than one for an outer optimizer, as in DiLoCo.
-
-    Raises:
-        InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
+    ``wire`` maps kinds of message to codecs, like ``{"grads": "bf16"}``, and ``compression`` is the compressor. Raises
+    InputError if either is invalid, or the optimizer does not average the gradients. Stochastic codecs are seeded by
+    ``seed``, the current ``step`` and ``purpose``, a label of the compressor's collectives such as ``grad_reduce``.
+    ``interval`` is the number of training steps per optimizer step: more than one for an outer optimizer, as in DiLoCo.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -135,7 +132,7 @@ class Encoding:
             self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
-        """Raise InputError if a name pattern in ``compression`` matches no parameter; warn of unused compressors."""
+        """Raise InputError if a compressor's name pattern matches no parameter in ``targets``; warn if it is unused."""
         if self._method is None:
             return
         roles = {name: target.role for target in targets for name in target.stack.params}
@@ -150,7 +147,7 @@ class Encoding:
             warnings.warn(note, stacklevel=1)
 
     async def apply_codecs(self, program: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine ``program``, encoding what its collectives send with the codec for that kind of data."""
+        """Run the coroutine ``program`` and return its result, quantizing what its collectives send as configured."""
 
         def replace_request(request: Request) -> Coroutine[Any, Any, Tensor] | None:
             if not isinstance(request, Collective) or request.label.free or request.label.wire not in self.wire:
@@ -174,7 +171,10 @@ class Encoding:
         return list(batches.values())
 
     async def compress(self, batch: Batch, grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
-        """Average the gradient shards of ``batch`` over replicas with its compressor; return the means by parameter."""
+        """Average gradients over the replicas with a compressor, and return ``{parameter: mean gradient shard}``.
+
+        ``batch`` lists one compressor's ``(parameter, compressor, context)``. ``grads`` has this rank's shards.
+        """
         method = batch[0][1]
         named = {link.name: grads[param] for param, _, link in batch}
         states = {link.name: self._get_state(param, method, link) for param, _, link in batch}

@@ -29,7 +29,7 @@ from simdist.program import MeshShape
 
 
 class GroupBuilder:
-    """Builds an optimizer's ``param_groups``, one per parameter role: matrix, stacked, embedding, head or vector.
+    """Builds an optimizer's ``param_groups``, one per kind: matrix, stacked (experts), embedding, head or vector.
 
     Attributes:
         names: The name of each parameter in ``param_groups``.
@@ -50,7 +50,10 @@ class GroupBuilder:
         self._unassigned: set[Tensor] = set()
 
     def split(self, rule: Rule, param_group: Mapping[str, Any]) -> list[ParamGroup]:
-        """Split ``param_group`` into one group per kind (matrix, embedding, ...), with default ``lr`` and decay."""
+        """Split ``param_group`` into one group per kind of parameter (matrix, embedding, ...), and return the groups.
+
+        A missing ``lr`` or ``weight_decay`` is taken from ``rule``, the optimizer algorithm.
+        """
         given = param_group["params"]
         if isinstance(given, set):
             raise InputError("got a set of parameters, whose order differs between ranks; expected a list")
@@ -88,7 +91,10 @@ class GroupBuilder:
         return groups
 
     def follow_edits(self, rule: Rule, groups: Sequence[dict[str, Any]]) -> None:
-        """After a script edits ``param_groups``, update parameter names and fill in missing role, ``lr`` and decay."""
+        """Update the parameter names and fill in missing keys of ``groups``, the ``param_groups`` that a script edited.
+
+        The ``role`` (matrix, head, ...) is inferred, and the optimizer ``rule`` supplies ``lr`` and ``weight_decay``.
+        """
         for group in groups:
             if not isinstance(given := group["params"], list):
                 group["params"] = [given] if isinstance(given, Tensor) else list(given)
@@ -110,7 +116,7 @@ class GroupBuilder:
                 group.update(get_default_rates(rule, group["role"]) | group)
 
     def check_arguments(self, rule: Rule) -> None:
-        """Raise InputError if FSDP1 has flattened the parameters, or a name pattern in ``roles=`` matches none."""
+        """Raise InputError if FSDP1 flattened optimizer ``rule``'s matrices, or a ``roles=`` glob matches no name."""
         check_not_flattened(rule, self.names, self._unassigned)
         self._unassigned.clear()
         names = list(self.names.values())
@@ -141,7 +147,10 @@ class GroupBuilder:
             self._expects_matrices = False
 
     def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
-        """Warn once per key in ``groups`` that the optimizer ignores, such as a constructor-only one in ``fixed``."""
+        """Warn once about each hyperparameter in the parameter ``groups`` that the optimizer ``rule`` ignores.
+
+        ``fixed`` holds the constructor arguments that a group cannot override, such as ``seed``.
+        """
         for key, message in describe_unused_keys(rule, groups, fixed).items():
             if key not in self._reported_keys:
                 warnings.warn(message, stacklevel=1)
@@ -156,7 +165,7 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """If optimizer ``rule`` cannot train ``param`` as a batch of matrices, warn and give it the ``vector`` role."""
+        """If optimizer ``rule`` cannot train ``param`` as a batch of matrices, warn and have it trained like a bias."""
         name = self.names[param]
         try:
             shape = tuple(param.shape)

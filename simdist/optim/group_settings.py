@@ -50,7 +50,7 @@ def make_rule(rule_class: type[Rule], settings: Mapping[str, Any]) -> Rule:
 
 
 def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
-    """Return the default ``lr`` and ``weight_decay`` for parameters of the kind ``role`` (matrix, embedding, ...)."""
+    """Return optimizer ``rule``'s ``lr`` and ``weight_decay`` for parameters of kind ``role`` (matrix, head, ...)."""
     rule = _get_role_rule(rule, role)
     return {"lr": rule.lr, "weight_decay": rule.matrix_decay if role in HIDDEN_ROLES else 0.0}
 

@@ -34,9 +34,9 @@ _STEPS = "local_steps"
 class OuterLoop(NamedTuple):
     """Settings of a DiLoCo-style outer optimizer, ``rule``, which merges the replicas after ``every`` local steps.
 
-    Attributes:
-        wire, compression: The codecs and the compressor for the weight changes and the outer optimizer's messages.
-        compute_matrix_scale: Maps the local steps so far to an ``lr`` multiplier for an outer optimizer such as Muon.
+    ``wire`` maps kinds of message, such as ``grads`` (the weight changes), to formats such as ``bf16``. ``compression``
+    is the compressor of the weight changes, if any. ``compute_matrix_scale`` maps the number of local steps so far to a
+    multiplier of the outer ``lr``, which applies only to a matrix optimizer such as Muon.
     """
 
     every: int
@@ -51,11 +51,10 @@ class _OuterOptimizer(RuleOptimizerBase):
 
 
 class LocalUpdateOptimizer(RuleOptimizerBase):
-    """A DiLoCo-style optimizer: replicas step on their own with ``rule``, and periodically take a joint outer step.
+    """A DiLoCo-style optimizer: replicas step alone with optimizer ``rule``, and periodically take a joint outer step.
 
-    ``loop`` configures the outer step. The other arguments are those of :class:`simdist.optim.OrthDion`. The state dict
-    includes this replica's weights, because replicas differ between outer steps and a trainer saves only the first
-    replica's model.
+    ``loop`` configures the outer step, and ``options`` are as for :class:`simdist.optim.OrthDion`. The state dict has
+    this replica's weights, as replicas differ between outer steps and a trainer saves only the first replica's model.
     """
 
     _is_local = True
@@ -100,7 +99,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
         return {name: param for stack in self._cache.stacks for name, param in stack.params.items()}
 
     def _prepare_outer(self) -> _OuterOptimizer:
-        """Return the DiLoCo outer optimizer, after creating it or adding copies of newly trained weights as needed."""
+        """Return the DiLoCo outer optimizer, creating it if needed and giving it a copy of each trainable parameter."""
         params = self._get_trained()
         if self._outer is None or not self._local_steps:
             self._anchors = {name: _create_anchor(param) for name, param in params.items()}
@@ -209,7 +208,10 @@ def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
 
 
 def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
-    """Return the outer optimizer's ``param_groups``: the weight copies ``anchors``, by their ``role`` in ``groups``."""
+    """Return ``param_groups`` for DiLoCo's outer optimizer, one per kind of parameter (matrix, embedding, ...).
+
+    ``anchors`` are its copies of the weights, by name. ``groups``, the inner ``param_groups``, give each one's kind.
+    """
     by_role: dict[str, list[tuple[str, Tensor]]] = {}
     for group in groups:
         for name in filter(anchors.__contains__, group["param_names"]):

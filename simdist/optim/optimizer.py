@@ -48,10 +48,7 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 
 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
-    """Base class that runs ``rule``, an algorithm such as Muon, as a ``torch.optim.Optimizer`` under DDP or FSDP2.
-
-    :class:`OrthDion` describes the arguments.
-    """
+    """Base optimizer that runs algorithm ``rule`` (such as Muon) under DDP or FSDP2; arguments as for ``OrthDion``."""
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     _encoding: Encoding | None = None
@@ -184,7 +181,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             raise
 
     def _refresh(self, *, collective: bool = False) -> None:
-        """Rebuild the batched state after edits of ``param_groups`` or ``state``; may communicate if ``collective``."""
+        """Rebatch parameters after edits of ``param_groups`` or ``state``. ``collective`` means all ranks call this."""
         self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
@@ -291,7 +288,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
         """Wrap an optimizer step in periodic checks that warn of diverged replicas or of updates lost to rounding.
 
-        It also warns if replicas have equal ``grads``, unless ``are_averaged`` (by DDP or HSDP) explains it in step 1.
+        It also warns if replicas have equal ``grads``, except in step 1 if DDP or HSDP reduced them (``are_averaged``).
         """
         self._steps += bool(grads)
         is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
@@ -512,15 +509,14 @@ class OrthDion(RuleOptimizerBase):
         params: A module, or parameters, named parameters or groups. The roles of a module's parameters (matrix,
             embedding, ...) select their optimizer. They are estimated from its layers, and checked in its first forward
             pass against those that a scenario would infer. A group may set ``role``, ``lr``, ``weight_decay`` and the
-            other settings of its optimizer. Without a module or role, every parameter with two or more dimensions is a
-            matrix.
+            other settings of its optimizer. Without a module or role, any parameter with ``ndim >= 2`` is a matrix.
         replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' low-rank factors and
             averaging the other gradients. This disables the all-reduce of DDP or HSDP over those replicas. Pass a
             process group, a one-dimensional mesh or the model. The model stands for the ranks of its DDP wrapper, the
             replicate dimension of its HSDP mesh, or all ranks if it has no wrapper yet. The replicas must start with
             equal parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
-        roles: Maps name patterns to ``matrix``, ``stacked``, ``embedding``, ``head`` or ``vector``, like the setting
-            ``workload.roles``. It overrides the groups and the inferred roles.
+        roles: Maps name patterns to ``matrix``, ``stacked`` (a batch of matrices, such as experts), ``embedding``,
+            ``head`` or ``vector``, like the setting ``workload.roles``. It overrides the groups and the inferred roles.
         seed: Determines, with its name, each matrix's initial low-rank basis. Must be equal on all ranks.
         factor_dtype: The dtype in which low-rank factors are sent and summed. None uses that of the parameters.
         find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.

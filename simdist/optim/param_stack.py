@@ -25,7 +25,7 @@ class ParamInfo(NamedTuple):
 
     @classmethod
     def from_param(cls, name: str, param: Tensor, role: str) -> ParamInfo:
-        """Return ``param``'s name, role and shape, flattened to at most 2-D unless it is a ``stacked`` matrix batch."""
+        """Describe ``param``, flattening its shape to at most 2-D unless ``role`` is ``stacked`` (expert matrices)."""
         shape = tuple(param.shape) or (1,)
         if role == "stacked":
             return cls(name, shape, "matrix")

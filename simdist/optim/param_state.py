@@ -35,10 +35,9 @@ ONE_FILE_HINT = (
 class _Field(NamedTuple):
     """How the optimizer state field ``name``, such as a momentum buffer, is stored in ``optimizer.state[param][key]``.
 
-    Attributes:
-        kind: ``rows`` is a tensor sharded like the parameter, ``shared`` one that is equal on all shards, ``scalar`` a
-            value like a step count, and ``opaque`` the indivisible state of several parameters, stored with the first.
-        averages: Whether the replicas' values differ, but may all be replaced by their mean.
+    ``kind`` is ``rows`` for a tensor sharded like the parameter, ``shared`` for one equal on all shards, ``scalar`` for
+    a value like a step count, or ``opaque`` for the indivisible state of several parameters, stored with the first.
+    ``averages`` is whether the replicas' values differ, but may all be replaced by their mean.
     """
 
     name: str
@@ -48,7 +47,7 @@ class _Field(NamedTuple):
 
 
 def describe_fields(stack: ParamStack) -> list[_Field]:
-    """Return the name, ``optimizer.state`` key and sharding of each state field (such as momentum) of ``stack``."""
+    """Return the name, key and sharding of each optimizer state field (such as momentum) of a batch of parameters."""
     a = stack.assignment
     mesh = stack.worker.mesh
     layouts = a.rule.describe_state()
@@ -162,7 +161,10 @@ def _locate_shard(x: Tensor) -> tuple[int, int]:
 
 
 def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> Any:
-    """Return the ``saved`` optimizer states of ``stack``'s parameters as batched tensors. Raise if they do not fit."""
+    """Combine the per-parameter optimizer states ``saved`` for ``stack``, a batch of same-shaped parameters.
+
+    Returns a named tuple like ``stack.state``, stacked over the parameters. Raises InputError if a state does not fit.
+    """
     values = {}
     for field in describe_fields(stack):
         like = getattr(stack.state, field.name)

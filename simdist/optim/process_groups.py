@@ -169,7 +169,7 @@ class ProcessGroups:
         return Worker(index, count, mesh, seed, InlineOps(index, count)).with_options(self._options)
 
     async def count(self, flags: Tensor) -> Tensor:
-        """Return the sum of ``flags`` over all shards, and then over the replicas."""
+        """Sum the tensor ``flags`` elementwise over FSDP ranks and then replicas, to count the ranks that set each."""
         for name in sorted(self.by_axis.keys() - {"workers"}, reverse=True):
             flags = await self._make_axis(name).sum(flags)
         return flags

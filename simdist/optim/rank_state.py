@@ -26,7 +26,7 @@ _ORIGIN = re.compile(r"@replicas(\d+)@shards(\d+)(?:@rank(\d+))?$")
 
 
 class Origin(NamedTuple):
-    """The mesh and the rank that saved a state dict. ``rank`` is None if the dict holds the state of all ranks."""
+    """The replica count, shard count and global rank that saved a state dict; ``rank`` is None if it covers all."""
 
     replicas: int
     shards: int
@@ -34,20 +34,26 @@ class Origin(NamedTuple):
 
     @classmethod
     def from_stacks(cls, stacks: Sequence[ParamStack], is_complete: bool = False) -> Origin:
-        """Return the parameters' numbers of replicas and shards, and this rank (None if saving all ranks' state)."""
+        """Return the replica and shard counts of the parameters in ``stacks``, and this process's global rank.
+
+        The rank is None without a process group, or if ``is_complete``: the state dict holds the state of all ranks.
+        """
         meshes = [stack.worker.mesh for stack in stacks]
         replicas = max((mesh.replicas.size for mesh in meshes), default=1)
         shards = max((mesh.shards.size for mesh in meshes), default=1)
         return cls(replicas, shards, dist.get_rank() if dist.is_initialized() and not is_complete else None)
 
     def write(self, groups: Sequence[dict[str, Any]]) -> None:
-        """Record the saving mesh and rank in a state dict, as a suffix of its last parameter group's ``role``."""
+        """Append the mesh sizes and rank, like ``@replicas2@shards4@rank0``, to the string ``groups[-1]["role"]``."""
         rank = "" if self.rank is None else f"@rank{self.rank}"
         groups[-1]["role"] += f"@replicas{self.replicas}@shards{self.shards}{rank}"
 
 
 def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], Origin | None]:
-    """Return (``groups`` without the ``@replicas2@shards4@rank0`` suffix of their ``role``, the parsed suffix)."""
+    """Return (a checkpoint's parameter ``groups``, the mesh sizes and rank that saved it or None if not recorded).
+
+    The record is a suffix of a group's ``"role"`` string, like ``@replicas2@shards4@rank0``, which is stripped.
+    """
     plain = list(groups)
     origin = None
     for index, group in enumerate(groups):

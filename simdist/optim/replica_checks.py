@@ -21,7 +21,7 @@ _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether to run the sanity checks in step ``count``: true at powers of two and multiples of 1,024."""
+    """Return whether to check for divergence and lost updates in step ``count``: a power of 2 or multiple of 1,024."""
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
 
 

@@ -28,7 +28,7 @@ _PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
 
 
 def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
-    """Add a one-time forward hook that warns if a guess in ``estimates``, like ``{"fc.weight": "head"}``, is wrong."""
+    """Warn in the next forward if a parameter's guessed kind, like ``estimates["fc.weight"] = "head"``, is wrong."""
     cancel_role_check(module)
     inner = unwrap_module(module)
     if estimates and not isinstance(inner, torch.jit.ScriptModule):

@@ -66,7 +66,7 @@ def check_new_parameter(param: object, names: Mapping[Tensor, str]) -> None:
 
 
 def infer_roles(module: nn.Module) -> dict[Tensor, str]:
-    """Guess each parameter's role (matrix, stacked, embedding, head or vector) from the module's layers alone."""
+    """Guess each parameter's kind from the module's layers: matrix, stacked (experts), embedding, head or vector."""
     params = dict(module.named_parameters())
     return {params[name]: role.setting for name, role in param_roles.infer_roles(None, params, module).items()}
 

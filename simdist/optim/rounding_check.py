@@ -18,7 +18,7 @@ def check_updates_survive(groups: Sequence[Mapping[str, Any]], reported: set[str
     """Warn if the enclosed optimizer step leaves most of a group's 16-bit weights unchanged despite a gradient.
 
     A parameter group is checked only near its peak learning rate, because a schedule begins and ends with tiny updates.
-    ``reported`` has the ``role`` values of the groups that were already warned about, and is updated in place.
+    ``reported`` has the kinds of parameter (matrix, head, ...) already warned about, and is updated in place.
     """
     before = {
         index: [(x, take_sample(x)) for x in group["params"] if x.element_size() == 2 and x.grad is not None]

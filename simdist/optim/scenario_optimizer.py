@@ -160,5 +160,8 @@ def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
 
 
 def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -> float:
-    """Return ``LambdaLR``'s multiplier at ``step`` of the schedule ``rates``, which is constant after ``steps``."""
+    """Return ``LambdaLR``'s multiplier at ``step`` of the schedule ``rates``, which is constant after ``steps`` steps.
+
+    ``batch_size`` is the number of examples per step, for schedules that scale the learning rate with it.
+    """
     return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)

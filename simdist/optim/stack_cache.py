@@ -38,9 +38,8 @@ class _Layout(NamedTuple):
 class StackCache:
     """Holds an optimizer's parameters in batches of equal shape (stacks), rebuilt atomically when the groups change.
 
-    Attributes:
-        views: Each stack with the per-parameter views of its state, in the same order on all ranks.
-        buckets: The number of gradient buckets among which the stacks are divided, if any.
+    ``views`` holds each stack with the per-parameter views of its optimizer state, in the same order on all ranks.
+    ``buckets`` is the number of gradient buckets among which the stacks are divided, or None without bucketing.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -75,11 +74,14 @@ class StackCache:
         return [views.stack for views in self.views]
 
     def get_rule(self, stack: ParamStack) -> Rule:
-        """Return the optimizer algorithm, such as AdamW, that updates ``stack``, with its current hyperparameters."""
+        """Return the algorithm, such as AdamW, with its current hyperparameters, for the parameter batch ``stack``."""
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Apply edits of momentum, betas or eps in ``groups``; return False instead if other edits need a rebuild."""
+        """Adopt edits of momentum, betas or eps and return True, or return False if the parameters must be rebatched.
+
+        ``rule``, ``groups`` and ``state`` are the optimizer's algorithm, ``param_groups`` and per-parameter state.
+        """
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
         if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):

@@ -25,12 +25,11 @@ class StackUpdate:
     """One optimizer step for a stack of same-shaped parameters, of which only those in ``used`` have a gradient.
 
     If ``is_early``, the step starts during backward and may be abandoned, so nothing is written before :meth:`commit`.
+    If ``is_in_place``, it updates the weights in place, and so reads them only when it is committed.
 
-    Attributes:
-        is_in_place: Whether the step updates the weights in place, and so reads them only when it is committed.
-        surprises: To avoid GPU syncs, the step guesses the outcome of data-dependent conditions, such as whether a
-            matrix is well conditioned. This has a boolean tensor for each, true if the outcome was not the usual one.
-            If it is not empty, only :meth:`settle` commits the step.
+    To avoid GPU syncs, the step guesses the outcome of data-dependent conditions, such as whether a matrix is well
+    conditioned. ``surprises`` has a boolean tensor for each, true if the outcome was not the usual one. If that list is
+    not empty, only :meth:`settle` commits the step.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -54,7 +53,7 @@ class StackUpdate:
         return settings == self._settings and self.stack.state is self._state and versions == self._versions
 
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
-        """Compute the update from this rank's gradient shards, and apply it now unless it may have to be redone."""
+        """Compute the update from this rank's gradient shards; apply it unless it is speculative and may be redone."""
         stack = self.stack
         a = self._assignment
         worker = stack.rule_worker.labelled("optimizer", a.stack.title)
@@ -82,7 +81,10 @@ class StackUpdate:
         return usual if self.stack.took_usual_branches else bool(condition)
 
     async def settle(self, is_surprised: bool) -> None:
-        """Apply an update that guessed its branches to avoid a GPU sync, after correcting it if a guess was wrong."""
+        """Apply an update that assumed the result of a numerical check, such as Cholesky success, to avoid a GPU sync.
+
+        ``is_surprised`` means that the check had an unusual result, so the update is first corrected if necessary.
+        """
         assert self._pending is not None
         if is_surprised and self.stack.took_usual_branches:
             self._pending = await self._pending.correct()
@@ -91,7 +93,7 @@ class StackUpdate:
         self.commit()
 
     def commit(self) -> None:
-        """Write the update to the parameters and optimizer state, unless :meth:`settle` must verify it first."""
+        """Write the update to the parameters and optimizer state, unless its numerical checks await :meth:`settle`."""
         if self.surprises:
             return
         stack = self.stack
@@ -115,5 +117,5 @@ class StackUpdate:
         return -grad if self._settings.negates else grad
 
     def _to_entries(self, shard: Tensor) -> Tensor:
-        """Give a parameter's shard one leading batch dimension: of size 1, or over its matrices if it holds several."""
+        """Return ``shard[None]``, or ``[matrices, rows, columns]`` for a parameter of several matrices (experts)."""
         return shard.flatten(0, -3) if self._assignment.whole else shard[None]

@@ -21,10 +21,8 @@ class StateViews:
     """Exposes the batched optimizer state of same-shaped parameters as per-parameter views in ``optimizer.state``.
 
     ``stack`` holds the parameters and their newly initialized state, which in-place edits of the views change.
-    ``extras`` has each parameter's initial gradient compression state, to be stored beside the views.
-
-    Attributes:
-        shapes: The initial shape of each tensor field for one parameter, or None if the settings disable the field.
+    ``extras`` has each parameter's initial gradient compression state, to be stored beside the views. The attribute
+    ``shapes`` maps each state field to its initial shape for one parameter, or to None if it is empty or not a tensor.
     """
 
     def __init__(self, stack: ParamStack, extras: Mapping[Tensor, dict[str, Any]]) -> None:

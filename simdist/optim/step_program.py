@@ -23,9 +23,8 @@ Gradients = Mapping[Tensor, Tensor]
 class StepProgram(NamedTuple):
     """One optimizer step for a set of parameters: it averages their gradients over ``replicas``, then updates them.
 
-    Attributes:
-        targets, updates: The batches of same-shaped parameters, and the pending update of each batch.
-        encoding, factor_dtype: The compression of what the step sends, and the dtype for sending low-rank factors.
+    ``targets`` are the batches of same-shaped parameters, and ``updates`` has the pending update of each. ``encoding``
+    compresses what the step sends, and low-rank factors (as in Dion) are sent in ``factor_dtype``, each unless None.
     """
 
     targets: Sequence[Target]
@@ -64,7 +63,7 @@ class StepProgram(NamedTuple):
             run_program(self._encode(together(*programs)), groups, self.factor_dtype)
 
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
-        """Return an unstarted runner of this step, which sends gradients and low-rank factors concurrently."""
+        """Return a handle whose ``finish()`` runs this step, sending gradients and low-rank factors concurrently."""
 
         async def average_and_update() -> None:
             means = await self._average(grads)

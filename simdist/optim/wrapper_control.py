@@ -27,8 +27,8 @@ from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
 class WrapperControl:
     """Finds a model's DDP and HSDP wrappers and suspends their gradient all-reduce, which the optimizer replaces.
 
-    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` and ``replicas`` are its
-    ``params`` and ``replicas`` arguments if those were modules, and otherwise None.
+    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` is the model passed to the
+    optimizer in place of parameters, and ``replicas`` the one passed in place of a process group. Either may be None.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ GENERATOR_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, 
 
 @dataclass
 class RngUsage:
-    """Yielded by ``seed_global_rngs(key, watched=True)``; afterwards ``used`` says if the block drew random numbers."""
+    """Records in ``used`` whether the body of ``with seed_global_rngs(key, watched=True)`` drew random numbers."""
 
     used: bool = False
 
@@ -49,9 +49,8 @@ _NUMPY = np.random.MT19937()
 def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
     """Seed the global RNGs of torch, NumPy and ``random`` from ``key``, and restore their states on exit.
 
-    Args:
-        key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, micro-batch).
-        watched: Whether to record in the yielded object if any random numbers were drawn.
+    ``key`` names the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, micro-batch). With ``watched``,
+    the yielded object's ``used`` is set on exit to whether the ``with`` body drew any random numbers.
     """
     seed = seed_from_key(key)
     usage = RngUsage()
@@ -129,10 +128,7 @@ def generator_checksum(x: Any) -> int:
 
 
 def capture_generator(x: Any) -> Callable[[], object] | None:
-    """Return a function that resets the torch, NumPy or ``random`` generator ``x`` to its current state.
-
-    Returns None for ``random.SystemRandom``, which has no state.
-    """
+    """Return a function that resets RNG ``x`` to its current state, or None for the stateless ``SystemRandom``."""
     if hasattr(x, "set_state"):  # torch.Generator and RandomState
         return partial(x.set_state, x.get_state())
     if isinstance(x, random.Random):

@@ -48,11 +48,9 @@ class Stage(ABC):
     ) -> StagePass:
         """Run this pipeline stage's forward pass, deterministically and without modifying the arguments.
 
-        Args:
-            params: The stage's unsharded parameters by name, in the compute dtype.
-            inputs: The previous stage's outputs; empty for the first stage.
-            micro: The micro-batch's data and RNG key, which every stage receives directly.
-            trained: Names of the parameters that need gradients.
+        ``params`` (unsharded, in the compute dtype) and ``buffers`` are the stage's tensors by name, and ``trained``
+        names the parameters that need gradients. ``inputs`` are the previous stage's outputs, empty for the first
+        stage. ``micro`` holds the micro-batch's data and RNG key, which every stage receives directly.
         """
 
 

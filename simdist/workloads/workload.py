@@ -89,12 +89,11 @@ class Unit:
         forward_flops: FLOPs of the forward pass, per worker and micro-batch.
         backward_flops: FLOPs of the backward pass, per worker and micro-batch.
         calls: Number of calls per forward pass; FSDP2 gathers the unit for each call. 0 for an unused unit.
-        differentiated: Whether the backward pass runs through the unit. False if the unit and everything before it are
-            frozen.
-        again: Fractions of the forward FLOPs that activation checkpointing recomputes.
-        gradients: When the gradients of the trained parameters become ready. Empty if unknown.
-        _operators: Totals over the matmul and attention kernels of the forward and the backward pass. None if they are
-            unknown or the unit is not called exactly once.
+        differentiated: Whether the backward pass runs through the unit. False if it and all before it are frozen.
+        again: The fraction of the forward FLOPs that each activation checkpointing mode recomputes.
+        gradients: Each gradient's (indices into ``params``, point in backward at which it is ready). Empty if unknown.
+        _operators: FLOP, element and kernel counts of the matmuls and attention in (forward, backward). None if they
+            are unknown or the unit is not called exactly once.
     """
 
     name: str
@@ -115,9 +114,9 @@ class Unit:
 
 
 class Footprint(NamedTuple):
-    """Activation memory, in bytes per worker, of the forward and backward pass of one model part, such as a block.
+    """Activation memory, in bytes per worker, of the forward and backward pass of one model part, such as a layer.
 
-    Each value is relative to the memory in use when the segment starts. The forward pass starts once the input exists,
+    Each value is relative to the memory in use when the part starts. The forward pass starts once the input exists,
     and the backward pass once the output gradient has replaced the output.
 
     Attributes:
@@ -125,7 +124,7 @@ class Footprint(NamedTuple):
         kept: Memory still in use after the forward pass: the tensors saved for backward, and the output.
         held: The part of ``kept`` that a training loop holds until the next step, namely the model's output.
         backward: Peak during the backward pass, including parameter gradients.
-        gradients: Size of the parameter gradients before reduction.
+        gradients: Bytes of the parameter gradients before reduction.
     """
 
     forward: float
@@ -159,14 +158,13 @@ class Task(LegacyTask, ABC):
         data_shards: The disjoint parts of the training data, or None if all workers sample from all the data or no data
             is loaded. Training loops use :meth:`shard_sizes` and :meth:`shard_batch`.
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
-            mean of :meth:`judge`.
+            mean of the per-batch losses from :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
         validates_safely: Whether validation is not expected to fail. If it may fail, a step that evaluates does not
             update the state in place, so that the old state can still be saved.
-        scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
+        scale_costs: Maps a batch to factors on each unit's (forward, backward) FLOPs; None if batch shapes are fixed.
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
-        differs_from_plan: Whether batch shapes are known to differ from those that cost estimates (``simdist plan``)
-            assume.
+        differs_from_plan: Whether batch shapes are known to differ from those in ``simdist plan``'s cost estimates.
         tensor_split: The collectives of tensor parallelism, if the task is one rank's part of such a model, or None.
         expert_split: Like ``tensor_split``, for expert parallelism.
         label_counter: Counts a micro-batch's labels to weight its loss within a step, or is None for equal weights.
@@ -218,8 +216,7 @@ class Task(LegacyTask, ABC):
         """Return the data of one micro-batch of training step ``step``; ``slot`` is its index across all workers.
 
         Examples depend only on their position in the step's global batch: slot 1 with batch size 4 gets examples 4 to
-        7, the same as slots 2 and 3 with batch size 2. Shapes may vary between batches only if :attr:`scale_costs` is
-        set.
+        7, as do slots 2 and 3 with batch size 2. Batch shapes may vary only if :attr:`scale_costs` is set.
         """
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
@@ -245,9 +242,9 @@ class Task(LegacyTask, ABC):
         return self.batch(slot, step) if self.data_shards is None else self.data_shards.sample(data_shard, slot, step)
 
     def worker_batch(self, slot: int, slots_per_worker: int, step: int, data_shard: int | None = None) -> Any:
-        """Return a worker's micro-batch of ``step``, from its own part of the data unless ``data_shard`` selects one.
+        """Return a worker's micro-batch of ``step``, from its own dataset shards or from shard number ``data_shard``.
 
-        ``slot`` is the micro-batch's index across all workers, each of which has ``slots_per_worker`` of them per step.
+        ``slot`` is the micro-batch's index across all workers. Each runs ``slots_per_worker`` micro-batches per step.
         """
         if data_shard is not None:
             return self.shard_batch(data_shard, slot, step)
@@ -257,10 +254,7 @@ class Task(LegacyTask, ABC):
 
     @abstractmethod
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the mean loss of a batch as a differentiable scalar, without side effects.
-
-        The computation runs in the dtype of ``params``.
-        """
+        """Return the batch's mean loss as a differentiable scalar, computed in ``params``' dtype; no side effects."""
 
     def forward(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
@@ -294,7 +288,7 @@ class Task(LegacyTask, ABC):
     def list_layers(self) -> Sequence[Layer] | None:
         """Return the model and loss as a sequence of layers for pipeline parallelism, or None if it is not sequential.
 
-        Each layer passes one tensor to the next. There must be one per entry of :attr:`stretches`, or per FSDP unit.
+        Each layer passes one tensor to the next, and must cover one FSDP unit, or one model part in :attr:`stretches`.
         """
         return None
 
@@ -305,11 +299,8 @@ class Task(LegacyTask, ABC):
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
         """Split the model into pipeline stages, by default by cutting the chain of layers from :meth:`list_layers`.
 
-        Args:
-            starts: For each stage after the first, the index of its first layer, which must begin an FSDP unit.
-
-        Raises:
-            InputError: If the model cannot be split there.
+        ``starts`` has, for each stage after the first, the index of its first layer, which must begin an FSDP unit.
+        Raises InputError if the model cannot be split there.
         """
         # Inherited layers do not describe a subclass that changes the loss.
         owner = next(cls for cls in type(self).__mro__ if {"loss", "forward", "list_layers"} & vars(cls).keys())
@@ -322,11 +313,9 @@ class Task(LegacyTask, ABC):
         return [LayerStage(layers[first:end]) for first, end in zip((0, *starts), (*starts, None), strict=True)]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-        """Return the activation memory of each model part, such as a block, in forward order, or None if unknown.
+        """Return the activation bytes of each model part (such as a layer) in forward order, or None if unknown.
 
-        Args:
-            dtype: The dtype of the forward and backward passes.
-            checkpointing: The activation checkpointing mode of every FSDP unit except the root.
+        ``dtype`` is the compute dtype, and ``checkpointing`` the activation checkpointing mode of non-root FSDP units.
         """
         sizes = derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
         return None if sizes is None else [Footprint(*fields) for fields in sizes]
@@ -397,22 +386,19 @@ class Workload(Settings, ABC):
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return how many of the activation elements counted by :meth:`size` are not stored if attention is fused."""
+        """Return how many activation elements fused attention avoids storing, out of those in ``size().batch``."""
         return 0
 
     def size(self) -> Size:
-        """Estimate the model's size, so that an oversized model can be rejected before it is built."""
+        """Estimate the parameter and activation counts, so that an oversized model is rejected before it is built."""
         return Size()
 
     @abstractmethod
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> Task:
         """Load the data and return the :class:`Task`, which provides initial parameters, batches and the loss.
 
-        To estimate costs without training, ``simdist plan`` passes the ``meta`` device. The task then needs only its
-        FSDP units and :meth:`Task.initial`, and no data.
-
-        Raises:
-            InputError: If the data is missing, empty or too short.
+        To estimate costs without training, ``simdist plan`` passes the ``meta`` device. The task then needs no data,
+        only its FSDP units and :meth:`Task.initial`. Raises InputError if the data is missing, empty or too short.
         """
 
 
