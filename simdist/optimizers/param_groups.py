@@ -46,7 +46,7 @@ class Assignment:
     Attributes:
         parameters: parameter names.
         shape: shape of one parameter, with the sharded dimension first.
-        stack: layout of the parameters as the optimizer sees them.
+        stack: shape and padding of the tensor into which the parameters are stacked for the optimizer ``rule``.
         whole: whether each shard holds its own full matrices. This is the case for a parameter with more than two
             dimensions that is sharded along its first.
         by_rows: whether each parameter is a batch of matrices that are sharded by rows, so that its shard is ``[rows,
@@ -83,7 +83,7 @@ class Assignment:
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this group's shards, found by name in ``local``, into one zero-padded ``[..., count, rows, ...]``."""
+        """Stack this rank's shards (``local``, by name) of the group into a padded ``[..., parameters, rows, ...]``."""
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
         if self._slices is not None:  # tensor parallelism occurs only in dry runs, which need no values
@@ -99,9 +99,10 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return an mmap-backed zero tensor that can hold this group's shards stacked, each shaped like ``like``.
+        """Return mmap-backed zeros for stacking one shard per parameter of this group, each shaped like ``like``.
 
-        Pages take memory only once written. Returns None unless the shards are large CPU tensors of several workers.
+        Pages take memory only once written. Returns None unless the shards are CPU tensors with leading dimensions over
+        workers, total at least 32 MiB and can be stacked without reshaping.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -112,7 +113,7 @@ class Assignment:
         return map_batch(shape, like.dtype, len(self.parameters))
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
-        """Split the stacked tensor ``x`` into this worker's shard of each of the group's parameters, by name."""
+        """Split ``x``, this rank's shards stacked over the group's parameters, into one shard per parameter name."""
         if self._slices is not None:
             return dict.fromkeys(self.parameters, x.new_empty(self._slices.shard_shape))
         dim = -len(self.stack.shape) - 1
@@ -132,12 +133,10 @@ def restore_unused_params(
 ) -> Any:
     """Undo the optimizer step for the parameters of group ``a`` that got no gradient; return parameters and state.
 
-    As in PyTorch, a parameter whose ``grad`` is None gets no weight decay, momentum update or step count. The state of
-    a wrapped torch optimizer cannot be split by parameter, so its step with a zero gradient is kept.
-
-    Args:
-        reached: maps each parameter name to a bool tensor, which is True if the parameter got a gradient in this step.
-        before, after: (stacked parameters, optimizer state) before and after the step.
+    ``reached`` maps each name to a bool tensor: whether the parameter got a gradient. ``before``, ``after`` and the
+    result are pairs of (shards stacked over the group's parameters, optimizer state). As in PyTorch, a parameter whose
+    ``grad`` is None gets no weight decay, momentum update or step count. The state of a wrapped torch optimizer cannot
+    be split by parameter, so its step with a zero gradient is kept.
     """
     x, state = before
     new, new_state = after
@@ -250,7 +249,10 @@ def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshSha
 def _assignment(
     rule: Rule, names: tuple[str, ...], shape: tuple[int, ...], decay: float, mesh: MeshShape, skips: bool, dim: int = 0
 ) -> Assignment:
-    """Group the parameters ``names``, of equal ``shape`` and sharded along ``dim``, for the optimizer ``rule``."""
+    """Group the parameters ``names``, of equal ``shape`` and sharded along ``dim``, for the optimizer ``rule``.
+
+    ``decay`` is their weight decay, and ``skips`` whether a step can leave one of them without a gradient.
+    """
     shape = move_to_front(shape, dim)
     rows = -(-shape[0] // mesh.shards)
     if dim and rule.by_matrix:

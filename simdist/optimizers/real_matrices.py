@@ -26,7 +26,10 @@ def count_sent_matrices(stack: Stack, worker: Worker) -> int:
 async def average_matrices(
     stack: Stack, x: Tensor, worker: Worker, part: str, wire: Wire | None = None, dim: int = -3
 ) -> Tensor:
-    """Average the matrices stacked along ``dim`` of ``x`` over replicas, by default without sending zero padding."""
+    """Average the matrices stacked along ``dim`` of ``x`` over replicas, by default without sending zero padding.
+
+    ``stack`` specifies which matrices are padding. ``part`` names the transfer in logs; ``wire`` selects its encoding.
+    """
     sent = x.narrow(dim, 0, count_sent_matrices(stack, worker))
     return pad_batch(await worker.mesh.replicas.mean(sent, part=part, wire=wire), dim, stack.count)
 
@@ -34,7 +37,7 @@ async def average_matrices(
 async def average_products(
     stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
 ) -> Tensor:
-    """Average the stacked matrices ``multiply(*operands)`` over replicas, computing them lazily to save memory."""
+    """Average the matrix batch ``multiply(*operands)`` over replicas, lazily to save memory; log it as ``part``."""
     count = count_sent_matrices(stack, worker)
     products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)
     return pad_batch(await worker.mesh.replicas.mean(products, part=part), -3, stack.count)

@@ -20,7 +20,7 @@ Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "ran
 def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
     """Return the factor by which a Muon-like optimizer multiplies the learning rate of an m x n (out x in) matrix.
 
-    Papers use different scales, and learning rates do not transfer between them.
+    ``low_rank`` is the update's rank. Papers use different ``scale`` formulas, so their learning rates do not transfer.
 
     >>> update_scale("spectral", 64, 16, 8), update_scale("spectral_clipped", 16, 64, 8), update_scale("none", 4, 2, 1)
     (2.0, 1.0, 1.0)

@@ -20,8 +20,7 @@ class Stack:
     Attributes:
         names: names of the parameters, in stack order.
         shape: unsharded shape of one parameter.
-        rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards are padded with rows that stay
-            zero.
+        rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards have padding rows that stay zero.
         count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which are sent between shards
             but by default not between replicas.
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.

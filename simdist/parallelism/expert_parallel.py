@@ -2,7 +2,7 @@
 
 As in GShard (Lepikhin et al., arXiv 2006.16668), one all-to-all dispatches the tokens to their experts and another
 returns the outputs. Routing is assumed to be balanced, so all messages have the same size. As in tensor parallelism,
-these collectives use no codec, do not overlap with computation, and are recorded after their segment's computation.
+these collectives are uncompressed, do not overlap with computation, and are recorded after their layer's computation.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ _FORWARD_PARTS = "counts", "dispatch", "combine"
 
 
 async def exchange_tokens(job: Job, segment: SegmentPass) -> None:
-    """Simulate the all-to-alls that send tokens to MoE experts and back, in one part (``segment``) of forward."""
+    """Simulate the MoE dispatch and combine all-to-alls of ``segment``, a part of one FSDP unit's forward pass."""
     await _issue(job, segment, EXPERT_FORWARD, _FORWARD_PARTS)
 
 
 async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
-    """Simulate the MoE all-to-alls in one part (``segment``) of backward, including those of recomputed activations."""
+    """Simulate the MoE all-to-alls of ``segment``, a part of one FSDP unit's backward, including recomputation."""
     recomputed = () if job.activation_checkpointing == "none" or segment.unit.root else _FORWARD_PARTS
     await _issue(job, segment, EXPERT_BACKWARD, (*recomputed, "combine", "dispatch"))
 

@@ -52,7 +52,7 @@ class Compressions:
         return {}
 
     def select_for_parameter(self, axis: str, name: str, role: str) -> Aggregation | None:
-        """Return the compressor on mesh ``axis`` of a parameter with a ``role`` such as ``head``, if it has one."""
+        """Return the compressor on mesh ``axis`` for parameter ``name`` of kind ``role`` (e.g. ``head``), or None."""
         method = self.on(axis)
         if method is None or method.whole:
             return method
@@ -228,11 +228,9 @@ class Reduction:
     ) -> tuple[Values, CompressionStates]:
         """Average one tensor per parameter over replicas, with compression; return the means and compressor states.
 
-        As with gradients, a parameter is left unchanged if its optimizer synchronizes the replicas itself.
-
-        Args:
-            values: This worker's shard of the value for every updated parameter.
-            purpose: The purpose under which the transfers are logged, such as ``outer_sync``.
+        ``values`` has this rank's shard of each tensor by parameter name, and ``memories`` the old compressor states.
+        Transfers are logged under ``purpose``, such as ``outer_sync``. As with gradients, a parameter's tensor is left
+        unchanged if its optimizer synchronizes the replicas itself.
         """
         crossings = {}
         for unit in self.layout.units:
@@ -275,7 +273,10 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> Values:
-        """Return compressed means over ``axis``. Compressors read their state from ``memories`` and write ``new``."""
+        """Average ``gradients`` over the mesh axis ``axis`` with compression; return this rank's shards by name.
+
+        The compressors' states, such as error-feedback residuals, are read from ``memories`` and written to ``new``.
+        """
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
             groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x
@@ -372,7 +373,7 @@ class Reduction:
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
-        """Log the norm of each gradient compressor's state, such as its error residual, and its spread over workers."""
+        """Log the norm and the spread over workers of each compressor state (e.g. error residual) in ``memories``."""
         pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
         for key, state in memories.items():
             axis, _, name = key.partition("/")

@@ -36,10 +36,10 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 
 class BatchCosts:
-    """Computes per-micro-batch FLOP multipliers, to simulate the time of models whose FLOPs depend on the data.
+    """Computes each micro-batch's ratio of actual to nominal FLOPs, to time models whose FLOPs depend on the data.
 
-    A result maps FSDP unit names to (forward, backward) multipliers. ``accumulate`` is the micro-batches per step and
-    ``shards`` the FSDP group size. With ``lockstep``, all ranks share one simulated clock, so all get the multipliers
+    A result maps FSDP unit names to (forward, backward) ratios. ``accumulate`` is the micro-batches per step and
+    ``shards`` the FSDP group size. With ``lockstep``, all ranks share one simulated clock, so all get the ratios
     of the slowest replica, in which each micro-batch takes as long as on its slowest rank.
     """
 
@@ -51,7 +51,11 @@ class BatchCosts:
         self._slowest: dict[tuple[int, int, int | None], list[CostScales]] = {}
 
     def select(self, worker: Worker, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return (forward, backward) FLOP multipliers by FSDP unit, to time this rank's ``micro``-th micro-batch."""
+        """Return ``{FSDP unit: (forward, backward)}`` ratios of actual to nominal FLOPs for micro-batch ``micro``.
+
+        Ranks that share a simulated clock all get the slowest one's ratios. The dict is empty if FLOPs do not depend on
+        the data. ``data_shard`` is the dataset partition to read, or None for the rank's own.
+        """
         if self._task.scale_costs is None:
             return {}
         if not self._lockstep:
@@ -62,7 +66,10 @@ class BatchCosts:
         return self._slowest[key][micro]
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Load rank ``index``'s micro-batch ``micro``; return its (forward, backward) FLOP multipliers by FSDP unit."""
+        """Return ``{FSDP unit: (forward, backward)}`` ratios of actual to nominal FLOPs for micro-batch ``micro``.
+
+        It is loaded for rank ``index``, from the dataset partition ``data_shard`` or, if None, from that rank's own.
+        """
         task = self._task
         count = self._accumulate
         if task.scale_costs is None:
@@ -98,8 +105,7 @@ class Job:
         judges: What to evaluate when replicas differ: their ``mean``, ``each`` replica or ``both`` (``evaluation.of``).
         measure_every: Steps between diagnostics, or 0 to disable them.
         reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
-        gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
-            end.
+        gradient_sync: Whether replicas average gradients during backward (``by_unit``) or ``once`` at its end.
         uniform: Whether all workers issue the same operations, so that diagnostics may use collectives over them all.
         batched: Whether the optimizer updates its matrices in batches of one per worker, instead of all at once.
         compressions: The gradient compression or robust aggregation for each mesh axis.
@@ -169,7 +175,7 @@ class Job:
 
     @property
     def gradient_rule(self) -> GradientRule | None:
-        """The job's first method that computes its gradient with extra forward and backward passes (SAM), or None."""
+        """The job's first gradient transform that runs extra forward and backward passes, such as SAM, or None."""
         return next((one for one in self.transforms if isinstance(one, GradientRule)), None)
 
     @property
@@ -219,7 +225,7 @@ class Job:
     def exempt_server(self, trainers: int) -> Job:
         """Return a copy of the job in which the parameter server, replica 0, is not counted as a Byzantine attacker.
 
-        The lowest ranks attack, so the server's are added to their number. ``trainers`` counts the other replicas.
+        Attackers are the lowest ranks, so their count grows by the server's ranks. ``trainers`` counts other replicas.
         """
         if (attack := self.attack) is None:
             return self
@@ -320,7 +326,7 @@ class Job:
 
     @cached_property
     def batch_costs(self) -> BatchCosts:
-        """The object that computes each micro-batch's FLOP multipliers, for models whose FLOPs depend on the data."""
+        """The object that computes each micro-batch's ratio of actual to nominal FLOPs, if they depend on the data."""
         return BatchCosts(self.task, self.accumulate, self.mesh.shards, self.uniform)
 
     @cached_property
@@ -374,7 +380,7 @@ class Job:
 
 
 def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
-    """Scale one pass's operator totals (FLOPs, sizes) to ``micro_batches`` passes; below 1, to one smaller batch."""
+    """Scale a pass's FLOP, element and kernel counts to ``micro_batches`` passes; below 1, to one smaller batch."""
     if operators is None or not micro_batches:
         return None
     return operators.resize_batch(micro_batches) if micro_batches < 1 else operators.scale(micro_batches)

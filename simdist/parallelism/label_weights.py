@@ -48,9 +48,9 @@ async def weigh_labels(
 ) -> LabelWeights:
     """All-reduce the label counts of ``step``; return micro-batch loss weights under which all labels count equally.
 
-    ``data_shard`` and ``owner`` select another dataset shard or another worker's batches in place of this worker's own.
-    Weights would undo the bounds on each example's or worker's influence, so differential privacy disables them, and
-    counts are summed only up to the first mesh axis with a robust aggregator. They need a ``task.label_counter``.
+    ``data_shard`` and ``owner`` select another dataset partition or another rank's batches in place of this rank's own.
+    Weights would undo bounds on an example's or worker's influence, so all are 1 under differential privacy (or without
+    a ``task.label_counter``), and counts are summed over shards, then replicas, stopping before a robust aggregator.
     """
     if (counter := job.task.label_counter) is None or job.privacy is not None:
         return LabelWeights()

@@ -51,27 +51,24 @@ Sharding: TypeAlias = Literal["optimizer", "gradients", "full"]
 
 # For earlier releases, compat/legacy_mixins.py adds methods and wraps ``shard``.
 class Layout:
-    """The sharding of a model's parameters, grouped into FSDP units for communication and stacks for the optimizers.
-
-    A stack holds equally shaped parameters in one tensor.
+    """The sharding of a model's parameters, grouped into FSDP units for communication and by shape for the optimizers.
 
     Args:
         reshard_after_forward: Whether units are freed after forward. None frees all but the root.
         vectors_apart: Send biases and norm weights in separate buffers, which can have their own encoding.
-        stretches: The segments of the forward pass in execution order, or None if the units run sequentially.
+        stretches: The parts of forward in execution order, each within one unit, or None if units run sequentially.
         decay_of: Returns the weight decay for a parameter name.
         skips: Whether a step may leave a parameter without a gradient, and so without an update.
-        gradient_sync: Whether replicas average gradients after each unit's backward (``by_unit``) or ``once`` at the
-            end.
+        gradient_sync: Whether replicas average gradients during backward (``by_unit``) or ``once`` at its end.
         batched: Whether optimizers update matrices in batches of one per worker, instead of all at once.
         shard_dims: The sharded dimension of the parameters for which it is not 0.
         sharding: Whether only the ``optimizer`` state is sharded, the ``gradients`` too, or everything.
 
     Attributes:
         keeps_params: Whether the workers of a sharded replica keep its full parameters between passes.
-        assignments: The stacks of updated parameters, each with its optimizer.
+        assignments: The groups of same-shape parameters that are updated as one tensor, each with its optimizer.
         still: Names of the parameters that are never updated, because they are frozen or unused.
-        passes: The forward and backward segments of one micro-batch.
+        passes: The order in which one micro-batch's forward and backward gather, compute and free the units.
         batched: Whether any optimizer actually processes matrices in batches.
         syncs_once: Whether the gradients of all units are averaged over replicas together, after the backward pass.
     """
@@ -133,8 +130,8 @@ class Layout:
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
         """Return a copy of ``worker`` whose operations wait only for the gradients of ``names`` in simulated time.
 
-        They can then overlap with the rest of backward. ``grain`` is the fewest of these parameters for which they can
-        start (default: all). With one replica, ``worker`` is returned unchanged.
+        The operations can then overlap with the rest of backward. ``grain`` is how many of those gradients must be
+        ready before they can start (default: all). With one replica, ``worker`` is returned unchanged.
         """
         if self.mesh.replicas == 1:
             return worker
@@ -217,7 +214,7 @@ class Layout:
         return local
 
     def stack(self, local: Values) -> list[Tensor]:
-        """Stack the shards in ``local`` into one zero-padded ``[..., parameters, rows, ...]`` per parameter group."""
+        """Stack this rank's shards ``local`` into a padded ``[..., parameters, rows, ...]`` per same-shape group."""
         return [assignment.joined(local) for assignment in self.assignments]
 
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
@@ -241,19 +238,19 @@ class Layout:
         return stacks
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Split each parameter group's stacked tensor back into this rank's parameter shards; return them by name."""
+        """Split ``stacked``, one ``[..., parameters, rows, ...]`` per same-shape group, into local shards by name."""
         local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
             local |= assignment.parted(x)
         return local
 
     async def gather(self, unit: UnitLayout, local: Values, worker: Worker) -> Values:
-        """All-gather one FSDP unit and return its full parameters."""
+        """All-gather one FSDP unit from ``local``, this rank's shards by name; return its full parameters by name."""
         gathered = await together(*(self._gather(group, local, worker) for group in unit.groups))
         return {name: x for group in gathered for name, x in group.items()}
 
     async def regather(self, unit: UnitLayout, local: Values, worker: Worker) -> None:
-        """All-gather one FSDP unit again, only to record the traffic. The caller still has the full parameters."""
+        """All-gather an FSDP unit's shards ``local`` again, only to log the traffic; the caller kept the result."""
         await together(*(self._gather_flat(group, local, worker) for group in unit.groups))
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
@@ -343,7 +340,10 @@ class Layout:
         return values | await self.average(tuple(p for p in buffer if p.synced), values, worker)
 
     async def average(self, pieces: tuple[Piece, ...], values: Values, worker: Worker) -> Values:
-        """Average this worker's shards of the parameters ``pieces`` in ``values`` over replicas, in one all-reduce."""
+        """Average this worker's shards of the parameters ``pieces`` in ``values`` over replicas, in one all-reduce.
+
+        Returns the mean shards by parameter name, or an empty dict if there is only one replica.
+        """
         if not pieces or self.mesh.replicas == 1:
             return {}
         flat = share_between_blocks(worker, _join_shards)(pieces, values)
@@ -386,9 +386,10 @@ def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
 
 
 def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
-    """Return the size and ready time within backward of the gradients ``names`` of an FSDP unit, earliest first.
+    """Return the element count and ready time of each of the gradients ``names`` of an FSDP unit, earliest first.
 
-    ``registered`` adds each parameter's position in the model, by which DDP orders buckets if some can go unused.
+    A ready time is the fraction (0 to 1) that has run of the uninterrupted part of the unit's backward that computes
+    the gradient. ``registered`` adds each parameter's position in the model, DDP's bucket order if some can go unused.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):

@@ -50,7 +50,7 @@ class SegmentPass(NamedTuple):
     backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
-        """Return a copy with its FLOPs scaled by ``scales``: (forward, backward) multipliers by FSDP unit name."""
+        """Return a copy whose forward and backward FLOPs are multiplied by the pair ``scales[unit name]``, if any."""
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
@@ -92,10 +92,8 @@ def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
 def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSegment], shards: int) -> PassOrder:
     """Return the order in which forward and backward run FSDP units, with the all-gathers before each visit.
 
-    Args:
-        units: All units, starting with the root if there is one.
-        stretches: The forward pass in execution order, as segments that each stay within one unit.
-        shards: Number of shards. With one shard, units are never freed and their single gather costs nothing.
+    ``units`` starts with the root, if any. ``stretches`` are the parts of forward in execution order, each within one
+    unit. ``shards`` is the FSDP group size; if it is 1, units are never freed and their single gather costs nothing.
     """
     by_name = {unit.name: unit for unit in units}
     fractions = _weight_fractions(stretches)
@@ -184,7 +182,7 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
 
 
 async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype, float8: bool = False) -> None:
-    """Simulate the compute time of one ``segment`` of an FSDP unit's forward pass, with matmuls in dtype ``format``.
+    """Simulate the compute time of ``segment``, a part of an FSDP unit's forward, with matmuls in dtype ``format``.
 
     With ``float8``, the matmuls of all units except the root are timed in float8.
     """
@@ -197,10 +195,9 @@ async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDt
 async def compute_backward(
     worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing, float8: bool = False
 ) -> None:
-    """Simulate the compute time of one ``segment`` of an FSDP unit's backward pass, with matmuls in dtype ``format``.
+    """Simulate the compute time of ``segment``, a part of an FSDP unit's backward, with matmuls in dtype ``format``.
 
-    In all units except the root, activation ``checkpointing`` adds recomputation and ``float8`` times matmuls in
-    float8.
+    Except in the root unit, activation ``checkpointing`` adds recomputation and ``float8`` times matmuls in float8.
     """
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
@@ -217,7 +214,10 @@ async def compute_backward(
 
 
 def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:
-    """Return the forward FLOPs that activation checkpointing repeats for ``segment``, and their kernel statistics."""
+    """Return the forward FLOPs that activation checkpointing repeats for ``segment``, a part of an FSDP unit's pass.
+
+    The second result has the totals of the repeated matmul and attention kernels, or None if none are known or rerun.
+    """
     share = 0.0 if segment.unit.root else getattr(segment.unit.again, checkpointing)
     flops = share * segment.forward_flops
     if not share or segment.forward_operators is None:

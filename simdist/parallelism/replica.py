@@ -122,7 +122,7 @@ class Replica(ReplicaEvaluation):
         )
 
     def init_optimizers(self, worker: Worker, params: Sequence[Tensor]) -> list[Any]:
-        """Return the initial optimizer state of each parameter group, given its stacked shards in ``params``."""
+        """Return each parameter group's initial optimizer state; ``params`` has its shards stacked over parameters."""
         return [a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, params, strict=True)]
 
     @uniform
@@ -140,9 +140,9 @@ class Replica(ReplicaEvaluation):
 
         Args:
             hook: Corrects the clipped gradients before the optimizer receives them.
-            data_shard: Index of the data shard to train on, or None for the worker's own data.
+            data_shard: Index of the dataset partition to train on, or None for the worker's own data.
             pipeline: The options of a job that is one stage of a pipeline. Only the last stage reports a loss.
-            gradient: Derives the gradient from extra passes, as SAM does, in place of the job's own such methods.
+            gradient: A transform that derives the gradient from extra passes, such as SAM. It replaces the job's own.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
@@ -157,7 +157,11 @@ class Replica(ReplicaEvaluation):
         pipeline: PipelineStep | None = None,
         gradient: GradientRule | None = None,
     ) -> tuple[WorkerState, StepGradients]:
-        """Run forward, backward, gradient reduction and transforms such as SAM; return the state and gradients."""
+        """Run forward, backward and gradient reduction; return the new state, and the gradient shards with the losses.
+
+        ``data_shard`` is the dataset partition to read (default: the worker's own), and ``pipeline`` has a pipeline
+        stage's options. ``gradient`` is a transform that runs extra passes, such as SAM, and replaces the job's own.
+        """
         self._initial = None  # frees a full copy of the parameters before the passes
         transforms = self.job.transforms
         before = state.buffers
@@ -199,7 +203,8 @@ class Replica(ReplicaEvaluation):
     ) -> tuple[WorkerState, Report]:
         """Clip the reduced gradients, step the optimizers and update any weight average; return state and metrics.
 
-        This empties ``gradients``, to free their memory early.
+        This empties ``gradients``, to free their memory early. ``hook`` corrects the clipped gradients before the
+        optimizer receives them, and ``pipeline`` has the options of a job that is a pipeline stage.
         """
         job = self.job
         memories = state.memories
@@ -244,7 +249,10 @@ class Replica(ReplicaEvaluation):
     async def _run_passes(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Run forward and backward; return the training state, reduced gradient shards and possibly lazy losses."""
+        """Run forward and backward; return the training state, reduced gradient shards and possibly lazy losses.
+
+        ``data_shard`` is the dataset partition to read (None: the worker's own). There is one loss per gradient sync.
+        """
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
         weights = await weigh_labels(self.job, worker, step, data_shard)
@@ -257,7 +265,7 @@ class Replica(ReplicaEvaluation):
     async def _run_stage(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Run a pipeline stage's or custom passes, then reduce; return the state, gradient shards and losses."""
+        """Run a pipeline stage's (or a custom) forward and backward; return (state, mean gradient shards, losses)."""
         assert self._stage_passes is not None
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
@@ -294,10 +302,8 @@ class Replica(ReplicaEvaluation):
     ) -> Values:
         """Record the all-gathers and compute cost of forward, and return the full parameters in the compute dtype.
 
-        Args:
-            local: This worker's parameter shards, by name.
-            scales: Factors on each FSDP unit's FLOPs for this micro-batch.
-            resident: Full parameters that are still gathered from an earlier micro-batch, if any.
+        ``local`` has this rank's shards by name, and ``resident`` any full parameters still gathered from an earlier
+        micro-batch. ``scales`` maps FSDP unit names to (forward, backward) ratios of actual to nominal FLOPs.
         """
         full = dict(resident or {})
         for segment in self.layout.passes.forward:
@@ -325,10 +331,11 @@ class Replica(ReplicaEvaluation):
         computes: bool = True,
         scales: CostScales | None = None,
     ) -> tuple[Values, CompressionStates]:
-        """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete.
+        """Simulate backward, reducing each FSDP unit's gradients once complete; return (mean shards, new ``memories``).
 
-        Returns the reduced gradient shards and the compressors' new states. If ``computes`` is False, only the
-        reductions are issued, without all-gathers or compute cost.
+        ``local`` has this rank's parameter shards, and ``memories`` the gradient compressors' states. ``packed`` maps
+        each bucket's parameters to their precomputed flat gradients, and is emptied. ``scales`` maps unit names to
+        (forward, backward) ratios of actual to nominal FLOPs. ``computes=False`` omits all-gathers and compute time.
         """
         reduced: Values = {}
         new: CompressionStates = {}
@@ -374,7 +381,11 @@ class Replica(ReplicaEvaluation):
         step: int,
         closure: Closure | None = None,
     ) -> tuple[list[Tensor], list[Any]]:
-        """Update all stacks of same-shape parameters concurrently; return new parameters and optimizer states."""
+        """Step all groups of same-shape parameters concurrently; return each one's stacked shards and optimizer state.
+
+        ``reduced`` has the mean gradient shards by name and is emptied. ``reached`` flags the parameters that got a
+        gradient (empty if untracked). ``closure`` gives optimizers the loss and Hessian-vector products.
+        """
         return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)
 
 
@@ -478,12 +489,11 @@ async def update_stacks(
     donation: Donation | None,
     closure: Closure | None,
 ) -> tuple[list[Tensor], list[Any]]:
-    """Step the optimizers on each stack of same-shaped parameters; return the new stacks and optimizer states.
+    """Step the optimizer of each group of same-shape parameters; return the groups' stacked shards and their states.
 
-    Args:
-        reduced: The reduced gradient shards, by name. The dict is emptied to free their memory early.
-        reached: Whether each parameter got a gradient. Empty if the task does not track this.
-        donation: The engine's permission to update ``state`` in place, if any.
+    ``reduced`` has the mean gradient shards by name, and is emptied to free memory early. ``reached`` flags the
+    parameters that got a gradient (empty if untracked). Unless ``donation`` is None, the tensors of ``state`` may be
+    overwritten in place. ``closure`` gives optimizers the loss and Hessian-vector products.
     """
     stacked = layout._move_to_stacks(reduced)
 
@@ -561,10 +571,8 @@ class _DirectionalDerivative(GradientTransform):
 class StepClosure:
     """Gives an optimizer the current step's loss, averaged over workers, and Hessian-vector products of that loss.
 
-    Args:
-        params: The worker's parameter shards, with same-shaped ones stacked.
-        losses: The worker's loss for each gradient reduction, possibly not computed yet.
-        rerun: Repeats the step's forward and backward with a transformed loss, and returns the mean gradient shards.
+    ``params`` has this rank's shards, stacked over same-shape parameters, and ``losses`` its possibly lazy loss per
+    gradient sync. ``rerun`` repeats forward and backward with a transformed loss and returns the mean gradient shards.
     """
 
     def __init__(

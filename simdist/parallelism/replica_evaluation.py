@@ -92,12 +92,8 @@ class ReplicaEvaluation:
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
         """Return the validation loss of the replicas' mean parameters, the mean of each replica's own loss, or both.
 
-        ``job.judges`` (the setting ``evaluation.of``) selects which losses are reported.
-
-        Args:
-            worker: A worker on the full mesh.
-            mean: The mean of the replicas' parameters, identical on all workers.
-            state: This replica's state.
+        ``job.judges`` (the setting ``evaluation.of``) selects which. ``mean`` has the unsharded mean parameters, equal
+        on all workers. ``state`` is this replica's, and ``worker``'s process groups must span the full mesh.
         """
         report: Report = {}
         if self.job.judges != "each":
@@ -134,9 +130,9 @@ class ReplicaEvaluation:
     judged = get_eval_shards  # an alias for compatibility with earlier releases
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
-        """Return each parameter group's stacked shards as after ``optimizer.eval()`` of a schedule-free optimizer.
+        """Return this rank's parameter shards as after ``optimizer.eval()`` of a schedule-free optimizer.
 
-        For most optimizers, these are just the trained shards.
+        Each tensor stacks one group of same-shape parameters. For most optimizers, these are just the trained shards.
         """
         return [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
@@ -145,7 +141,7 @@ class ReplicaEvaluation:
 
     @uniform
     async def whole(self, worker: Worker, local: Values) -> Values:
-        """All-gather the full parameters from their shards, at no simulated cost."""
+        """All-gather ``local``, this rank's shards by name, into the full parameters, at no simulated cost."""
         measuring = worker.labelled("diagnostic", "params", "params")
         full: Values = {}
         for unit in self.layout.units:
@@ -155,7 +151,7 @@ class ReplicaEvaluation:
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         """Return the bytes that a worker keeps between steps, by category, such as parameters and optimizer state.
 
-        The padding of stacked parameters is reported separately, because it is an artifact of this implementation.
+        Zero matrices that pad batches of same-shape parameters, a simulator artifact, are listed as ``stack_padding``.
         """
         sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
         sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
@@ -199,7 +195,7 @@ class ReplicaEvaluation:
         return state._replace(averages=current if step <= job.swa.start else previous)
 
     async def averaged(self, worker: Worker, averages: Sequence[Tensor], params: Sequence[Tensor]) -> list[Tensor]:
-        """Return the updated moving average ``decay * average + (1 - decay) * param`` of the local parameters."""
+        """Return the EMAs ``averages`` updated with the shards ``params`` at decay ``job.ema``, or [] without EMA."""
         if self.job.ema is None:
             return []
         await simulate_averaging(worker, self.layout, averages, "ema")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the tensor- and expert-parallel collectives in one part (``segment``) of the forward pass."""
+    """Simulate the tensor- and expert-parallel collectives of ``segment``, a part of one FSDP unit's forward pass."""
     await expert_parallel.exchange_tokens(job, segment)
     for collectives in _list_collectives(job, segment):
         await _repeat_elementwise(worker, job, TENSOR_FORWARD, segment, collectives.redundant[0])
@@ -34,7 +34,7 @@ async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -
 
 
 async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the tensor- and expert-parallel collectives in one part of backward, recomputation included."""
+    """Simulate the tensor- and expert-parallel collectives of part of an FSDP unit's backward and recomputation."""
     await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())

@@ -74,7 +74,7 @@ class Piece:
         return self.placement.restrict_worker(worker).mesh.shards
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
-        """Split a full parameter ``[..., *full_shape]`` into zero-padded flat chunks ``[..., shards, size]``."""
+        """Split the full parameter ``x`` into zero-padded flat FSDP shards, ``[..., shards, elements per shard]``."""
         if self.dim:
             x = x.movedim(self.dim - len(self.shape), -len(self.shape))
         flat = x.flatten(-len(self.shape))
@@ -93,7 +93,7 @@ class Piece:
         return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
 
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
-        """Copy or add the full tensor ``x`` to ``out`` as zero-padded flat shards ``[..., shards, size]``, in place."""
+        """Copy or ``add`` the full tensor ``x`` to ``out`` as zero-padded ``[..., shards, elements per shard]``."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         full, rest = divmod(flat.shape[-1], self.size or 1)
         write, flat = (Tensor.add_, flat.to(out.dtype)) if add else (Tensor.copy_, flat)
@@ -105,7 +105,7 @@ class Piece:
         out[..., full + bool(rest) :, :] = 0
 
     def whole(self, chunks: Tensor) -> Tensor:
-        """Merge flat chunks ``[..., shards, size]`` into the full, unpadded parameter ``[..., *full_shape]``."""
+        """Merge flat FSDP shards ``[..., shards, elements per shard]`` into the full, unpadded parameter."""
         flat = chunks.flatten(-2)
         full: Tensor = flat.narrow(-1, 0, prod(self.shape)).unflatten(-1, self.shape)
         return full.movedim(-len(self.shape), self.dim - len(self.shape)).contiguous() if self.dim else full
@@ -118,7 +118,7 @@ class Piece:
         return x.movedim(0, source.dim).movedim(self.dim, 0)
 
     def local(self, chunk: Tensor) -> Tensor:
-        """Reshape a flat chunk ``[..., size]`` to the shard shape ``[..., rows, *shape[1:]]``."""
+        """Unflatten the last dimension of ``chunk``, one rank's flat shard of the parameter, to the shard's shape."""
         rows: Tensor = chunk.unflatten(-1, (self.rows, *self.shape[1:]))
         return rows
 

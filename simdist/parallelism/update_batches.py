@@ -91,9 +91,9 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Return ``test(trial, size)``, where the trial runs the optimizer ``rule`` on a small random version of ``stack``.
+    """Return ``test(trial, size)``; the trial runs optimizer ``rule`` on small random versions of a parameter group.
 
-    ``size`` is the number of parameters to update at a time. Returns None if the optimizer cannot run at a small size.
+    ``stack`` is the group, updated ``size`` parameters at a time. Returns None if ``rule`` cannot run on small tensors.
     """
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))

@@ -1,4 +1,4 @@
-"""Updates of weight averages, and batch norm statistics for stochastic ones (Izmailov et al., arXiv 1803.05407)."""
+"""EMA and SWA weight averaging, and recomputed batch norm statistics for SWA (Izmailov et al., arXiv 1803.05407)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def blend_averages(averages: Sequence[Tensor], params: Sequence[Tensor], decay: 
 
 
 async def simulate_averaging(worker: Worker, layout: Layout, averages: Sequence[Tensor], what: str) -> None:
-    """Simulate the time of updating the averages of a worker's parameter stacks."""
+    """Simulate the time of updating ``averages``, the EMA or SWA of this rank's weight shards, logged as ``what``."""
     real = [1 - a.stack.padding for a in layout.assignments]
     numel = sum(share * a.stack.local_numel for share, a in zip(real, layout.assignments, strict=True))
     nbytes = sum(share * worker.ops.own_bytes(x) for share, x in zip(real, averages, strict=True))
@@ -28,12 +28,10 @@ async def simulate_averaging(worker: Worker, layout: Layout, averages: Sequence[
 
 
 async def recompute_norm_statistics(job: Job, worker: Worker, params: Values, buffers: Values) -> Values:
-    """Return the batch norm statistics of ``params`` on the first training batches of all workers, at no cost.
+    """Return batch norm buffers by name, recomputed on all workers' first training batches at no simulated cost.
 
-    The result is empty unless ``job.swa`` asks for them.
-
-    Args:
-        params, buffers: The full model, identical on all workers, with parameters in the compute dtype.
+    ``params`` (in the compute dtype) and ``buffers`` are the full model, identical on all workers. The result is empty
+    unless stochastic weight averaging is on and ``job.swa.norm_batches``, the batches per worker, is positive.
     """
     if job.swa is None or not job.swa.norm_batches or not buffers or any(x.is_meta for x in params.values()):
         return {}
@@ -63,7 +61,7 @@ async def recompute_norm_statistics(job: Job, worker: Worker, params: Values, bu
 
 
 class NormRecomputingProgram(ProgramWrapper):
-    """Wrapper that gives the final model of any program the batch norm statistics of its averaged parameters."""
+    """Wraps a training program to recompute the final model's batch norm statistics, like SWA's ``update_bn``."""
 
     def __init__(self, program: Program, job: Job) -> None:
         self._program = program

@@ -24,7 +24,7 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
 
 
 async def together_in_exchanges(*programs: Coroutine[Any, Any, Any]) -> list[Any]:
-    """Run coroutines like ``asyncio.gather``, but align their collectives across data-parallel replicas in time.
+    """Run coroutines like ``asyncio.gather``, but issue their collectives on the data-parallel axis together.
 
     Each such collective waits until every other coroutine has reached one or finished, so that all are sent at once.
     """

@@ -1,6 +1,6 @@
-"""The wrapper through which a run's exchange options reach the engines, the compressors and the optimizers.
+"""Passes the options for exchanges between data-parallel replicas to the engines, compressors and optimizers.
 
-The options travel in the worker's label, which every request carries, so that no schedule needs to know them.
+The options are in the metadata (``Label``) of each of a worker's collectives, so no training loop needs to know them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from simdist.program.worker import Worker
 
 
 class ExchangeOptionsProgram(ProgramWrapper):
-    """Wrapper that runs a program with workers whose labels have the given options."""
+    """Wraps a training program to apply ``options``, such as sending padding, to its collectives between replicas."""
 
     def __init__(self, program: Program, options: ExchangeOptions) -> None:
         self._program = program

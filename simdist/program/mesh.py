@@ -91,7 +91,8 @@ class Axis:
         """All-reduce ``x`` and divide by the group size. The result has the shape of ``x``.
 
         ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
-        ``gradients`` lists the size and ready time of each gradient in ``x``, to time DDP-style overlap with backward.
+        ``gradients`` lists, for each gradient in ``x``, its element count and the fraction of its layer's backward
+        after which it is ready, to simulate DDP's overlap of communication with backward.
         """
         if self.size == 1:
             return x

@@ -87,7 +87,7 @@ class MeshShape:
 
     @property
     def owners(self) -> int:
-        """Number of ranks that divide an optimizer's per-matrix work: the FSDP group size, or else the DDP size."""
+        """Number of ranks that divide an optimizer's per-matrix work: the FSDP size if above 1, else the DDP size."""
         return self.shards if self.shards > 1 else self.replicas
 
     @cached_property

@@ -89,18 +89,15 @@ class Objective:
         unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
         tracked_params: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself,
             then a 1 or 0 per parameter for whether it received a gradient on this worker.
-        joins: Whether an engine may concatenate several workers' batches along dimension 0. The loss of the
-            concatenated batch must equal the mean of the individual losses for any parameters, and must use no random
-            numbers.
+        joins: Whether the simulator may concatenate several workers' batches along dimension 0. That batch's loss must
+            equal the mean of the individual losses for any parameters, and must use no random numbers.
         vectorises: Whether ``run`` is safe under ``torch.func.vmap`` and batches are equally shaped tuples of tensors.
         verify_joins: Whether to verify a user's ``joins`` claim against the individual workers' losses.
         accumulation_dtype: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
         around: Returns the context manager that wraps a micro-batch's forward and backward pass.
-        differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
-            ``run``.
-        stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, for engines that stack workers, or None.
-        counts_unlabeled: Whether the loss vector (see ``tracked_params``) ends with the number of unlabeled
-            micro-batches.
+        differentiate: A custom forward and backward pass, as used for user modules. None uses autograd on ``run``.
+        stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, batched over workers, or None.
+        counts_unlabeled: Whether the loss vector (see ``tracked_params``) ends with a count of unlabeled micro-batches.
     """
 
     run: ForwardFn

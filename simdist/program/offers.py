@@ -57,7 +57,8 @@ class StepCall(GradientCall):
 class StepResult(NamedTuple):
     """One worker's result of a training step that the engine ran in a batch with other workers.
 
-    It has the new training ``state``, the metrics (``report``), and the compute costs yet to be timed (``waves``).
+    ``state`` is the new training state and ``report`` the metrics. ``waves`` lists the step's computations, in groups
+    that run concurrently, whose time the worker has yet to simulate.
     """
 
     state: Any
@@ -101,6 +102,6 @@ def uniform(function: AsyncFn) -> AsyncFn:
 
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:
-    """Run forward and backward on the loss ``objective`` and return the gradients, possibly batched across workers."""
+    """Return this worker's gradients of the loss ``objective``, which may be computed in a batch with others'."""
     answer = await issue_offer(GradientCall(objective, params, buffers)) if worker.ops.offers_gradients else None
     return worker.ops.gradients(objective, params, buffers) if answer is None else cast("Gradients", answer[0])

@@ -16,7 +16,7 @@ Report = dict[str, Any]
 
 @dataclass
 class Donation:
-    """An engine's permission to overwrite the states that it passes to one step; ``used`` records that it happened."""
+    """Permission for one training step to overwrite its input state tensors in place; ``used`` is set if it did."""
 
     used: bool = False
 
@@ -48,39 +48,35 @@ class Program(ABC):
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         """Return the full model parameters, or None if another worker provides them.
 
-        A program that updates model buffers includes them too, so that they are part of the final model. The tensors
-        of a further model are named ``<model>/<name>``, and are saved in a file of their own.
-        Only diagnostic transfers, which cost no bytes or time, may be used to gather the parameters.
+        A program that updates model buffers includes them too, so that they are part of the final model. The tensors of
+        an additional model are named ``<model>/<name>``, and are saved in their own file. Gather only with collectives
+        on ``worker.mesh.measuring()`` or other diagnostic transfers, which cost no simulated bytes or time.
         """
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:  # noqa: B027 - optional
-        """Learn whether ``step`` may update the workers' states in place. By default a program never does."""
+        """Allow ``step`` to overwrite the workers' states in place, unless ``donation`` is None. A no-op by default."""
 
     def select_final_group(self, worker: Worker) -> Worker:
-        """Return ``worker`` restricted to the workers for which :meth:`parameters` returns the model."""
+        """Return ``worker`` with its process groups narrowed to the ranks that return the final model's parameters."""
         return worker
 
     def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        """Return whether the worker is finished after step ``step``.
+        """Return whether the worker is finished after step ``step`` of a training run with ``steps`` steps in total.
 
-        Only called for schedules whose workers do not all issue the same operations.
-
-        Args:
-            steps: Total number of steps in the run.
+        It is only called for training methods whose workers do not all issue the same operations.
         """
         return step >= steps
 
     def held(self, worker: Worker, state: Any) -> dict[str, float]:
         """Return the bytes that a worker keeps between steps, by category, for dry-run estimates.
 
-        The default reports the whole state as one category. ``state`` belongs to a single worker, never to several
-        stacked workers.
+        The default reports the whole state as one category. ``state`` is one worker's, never batched over workers.
         """
         return {"state": float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state)))}
 
 
 class ProgramWrapper(Program):
-    """Base class for programs that pass their calls on to another one. By default they keep a :class:`Donation`."""
+    """Base class for programs that delegate to another one, which by default may not update its state in place."""
 
     _program: Program
 

@@ -1,6 +1,6 @@
 """Checks that optimizers and compressors neither modify their inputs nor use torch's global RNG.
 
-Either would make results differ between engines.
+Either would make results depend on how the simulator executes the workers.
 """
 
 from __future__ import annotations
@@ -60,10 +60,8 @@ def skip_purity_checks() -> None:
 def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
     """Raise ProgramError if the ``with`` block modifies a tensor of ``given`` in place or uses torch's global RNG.
 
-    Args:
-        who: Name of the optimizer or compressor that the block runs, for error messages.
-        given: Tensors, possibly nested in tuples, lists and dicts.
-        what: Description of ``given``, for error messages.
+    ``given`` may be nested in tuples, lists and dicts. In error messages, ``what`` describes it, and ``who`` names the
+    optimizer or compressor that the block runs.
     """
     versions = [] if _is_concurrent.get() else [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.

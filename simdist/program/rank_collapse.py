@@ -19,14 +19,10 @@ def report_rank_loss(
 ) -> None:
     """Log each weight matrix whose low-rank update has under half the target rank, so that the run can warn of it.
 
-    Nothing is communicated. Only worker 0 logs, so the reports do not depend on how the workers are executed.
-
-    Args:
-        names: Names of the stacked matrices. Any matrices beyond ``len(names)`` are padding.
-        step: The optimizer's own update count.
-        kept: Effective rank of each update, ``[..., matrices]``.
-        rank: Target rank, ``[..., matrices]`` or one integer for all matrices.
-        nonzero: Whether each gradient is nonzero, ``[..., matrices]``.
+    ``kept`` is each update's effective rank, ``rank`` its target (or one integer for all) and ``nonzero`` whether its
+    gradient is nonzero, all ``[..., matrices]``. Matrices beyond ``len(names)`` are padding. ``step`` is the
+    optimizer's own update count. Nothing is communicated, and only worker 0 logs, so the reports do not depend on how
+    the workers are executed.
     """
     if worker.index or kept.is_meta:
         return

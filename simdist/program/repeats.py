@@ -26,13 +26,13 @@ _PLAIN_TYPES = frozenset({bool, int, float, str, type(None), torch.dtype, torch.
 
 
 class NotComparableError(Exception):
-    """Raised for a value that cannot be made into a cache key: a large non-meta tensor, or one of an unknown type."""
+    """Raised for a value that cannot be a cache key: a non-meta tensor of over 256 elements, or an unknown type."""
 
 
 def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
     """Return a hashable key of the nested ``value``, in which each tensor is replaced by its shape and dtype.
 
-    The contents of non-meta tensors are appended to ``values``. Large ones and unknown types raise NotComparableError.
+    Non-meta tensors' contents are appended to ``values``. Over 256 elements or unknown types raise NotComparableError.
     """
     if isinstance(value, Tensor):
         if not value.is_meta:
@@ -53,8 +53,8 @@ def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
 def summarize_state(state: Any) -> Hashable | None:
     """Return a hashable key of ``state`` (nested tensors and plain values), to detect that a loop leaves it unchanged.
 
-    The key has all shapes and dtypes, and the values of non-meta tensors. It is None if such a tensor is large, or if
-    ``state`` contains an unknown type.
+    The key has all shapes and dtypes, and the values of non-meta tensors. It is None if such a tensor has over 256
+    elements, or if ``state`` contains an unknown type.
     """
     values: list[Hashable] = []
     try:
@@ -111,9 +111,8 @@ class RepeatedLoop:
     async def skips(self, remaining: int, state: Any = None) -> bool:
         """Return whether a dry run may skip this loop iteration, because a copy of an earlier one was logged for it.
 
-        Args:
-            remaining: Number of iterations, from this one on, that issue the same operations as the previous one.
-            state: The state that is carried into this iteration, as tensors and plain values.
+        ``remaining`` counts the iterations, from this one on, that issue the same operations as the previous one.
+        ``state`` has the tensors and plain values that are carried into this iteration.
         """
         if self._offers and not self._skipped and remaining > 0:
             summary = summarize_state(state)
@@ -138,9 +137,8 @@ async def repeat_each(
 ) -> list[R]:
     """Return ``[await run(item) for item in items]``; on meta tensors, identical iterations reuse the last result.
 
-    Args:
-        is_regular: Whether an iteration's collectives and computations depend only on the result of ``get_state()``.
-        last_differs: Whether the last item issues different operations from the others.
+    Reuse requires ``is_regular``: that an iteration's collectives and computations depend only on ``get_state()``, the
+    values carried between iterations. ``last_differs`` means that the last item issues other operations than the rest.
     """
     loop = RepeatedLoop(worker, is_regular)
     results: list[R] = []

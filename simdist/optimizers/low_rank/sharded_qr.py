@@ -41,7 +41,7 @@ _MIN_FLOAT32_SINE = 0.03
 class StackLayout(NamedTuple):
     """The shape of a batch of ``matrices`` m x n matrices, whose rows are sharded over ``worker``'s FSDP group.
 
-    The first ``filled`` are real and the rest are zero padding. Replicas exchange the first ``sent``. None means all.
+    Only the first ``filled`` matrices are not zero padding, and replicas exchange the first ``sent`` (None means all).
     """
 
     m: int
@@ -56,7 +56,7 @@ class StackLayout(NamedTuple):
         return self.worker.mesh.shards
 
     def noise_floor(self, w: Tensor) -> float:
-        """Return the fraction of the Frobenius norm below which a direction of ``w`` is rounding error."""
+        """Return the fraction of the matrix ``w``'s Frobenius norm below which a component of it is rounding error."""
         return estimate_noise_floor(self.m, self.n, w.dtype)
 
 
@@ -89,20 +89,16 @@ def select_product_dtype(w: Tensor) -> torch.dtype:
 async def gram_qr(
     w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False, decide: Decide = decide
 ) -> ShardedQR:
-    """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR.
+    """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by 1 or 2 ``passes`` of Cholesky QR.
 
-    With ``passes="auto"``, the all-reduced Gram matrices of the first pass select one of these for the whole batch:
-
-    - one pass, if that meets :data:`ORTHOGONALITY_TOLERANCE`;
-    - a second pass (traffic labeled ``gram again``) otherwise;
-    - a QR of the all-gathered W (traffic labeled ``W``), if columns are dependent within the Gram matrix's rounding
-      error.
-
-    The bytes sent then depend on the data. Execution engines round differently, so they can decide borderline cases
-    differently.
+    With ``passes="auto"``, the first pass's all-reduced Gram matrices decide for the whole batch. If columns are
+    dependent within those matrices' rounding error, W is all-gathered and factorized whole (logged as ``W``). Otherwise
+    a second pass (logged as ``gram again``) runs if the first may miss :data:`ORTHOGONALITY_TOLERANCE`. The bytes sent
+    then depend on the data, and execution engines, which round differently, can decide borderline cases differently.
 
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
-    separately. All branches go through ``decide``, and all shards take the same ones.
+    separately. ``layout`` has the unsharded shape and the FSDP group. ``decide(condition, default)`` converts each
+    branch condition to a bool (``default`` on meta tensors); all shards take the same branches.
     """
     dtype = select_product_dtype(w)
     gram = await _reduce_gram(w.to(dtype), w, layout, "gram")
@@ -163,7 +159,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
 
 
 async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
-    """Return the Gram matrix ``q^T q`` of a row-sharded ``q``, all-reduced over shards and logged as ``part``."""
+    """All-reduce ``q^T q`` over the row shards of ``q`` in ``w``'s dtype (at least float32), logged as ``part``."""
     gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
     return gram
 
@@ -180,8 +176,8 @@ async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout,
 async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackLayout) -> tuple[Tensor, Tensor]:
     """Compute the QR of each row-sharded matrix in ``w`` on one worker, using an all-to-all in each direction.
 
-    ``make`` maps a QR to the factor to send back. Returns this worker's rows of that factor, and a mask that is False
-    in dropped columns. Without sharding, every replica factorizes all matrices.
+    ``make`` maps a QR to the matrix to send back, such as Q. Returns this worker's rows of that matrix, and a mask that
+    is False in columns zeroed as linearly dependent or noise. Without sharding, every replica factorizes all matrices.
     """
     shards = layout.shards
     low_rank = w.shape[-1]

@@ -21,7 +21,7 @@ class LowRankVariant(NamedTuple):
     clear: float
 
     def compute_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Return the next error-feedback residual, ``keep * gathered - clear * captured``.
+        """Return the next error-feedback residual, ``self.keep * gathered - self.clear * captured``.
 
         ``gathered`` is the gradient plus the old residual, and ``captured`` is its low-rank approximation.
         """
@@ -33,6 +33,9 @@ class LowRankVariant(NamedTuple):
         return torch.sub(kept, cleared, out=kept)
 
     def overwrite_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Return the error-feedback residual ``keep * gathered - clear * captured``, overwriting both input tensors."""
+        """Return the error-feedback residual ``self.keep * gathered - self.clear * captured``, overwriting both inputs.
+
+        ``gathered`` is the gradient plus the old residual, and ``captured`` is its low-rank approximation.
+        """
         kept = gathered if self.keep == 1 else gathered.mul_(self.keep)
         return kept.sub_(captured if self.clear == 1 else captured.mul_(self.clear))
