@@ -73,13 +73,11 @@ class DeadlockError(ProgramError):
 
 @contextmanager
 def trap_exit(kind: type[SimdistError]) -> Iterator[None]:
-    """Convert attempts by user code to exit the process into simdist errors.
+    """Context manager that raises the error class ``kind`` if user code tries to exit the process.
 
     Otherwise ``sys.exit(0)`` in a scenario or an optimizer would look like success. ``Exception``,
-    ``KeyboardInterrupt`` and ``GeneratorExit`` propagate unchanged.
-
-    Args:
-        kind: the error to raise: :class:`InputError` before a run, :class:`RunError` during one.
+    ``KeyboardInterrupt`` and ``GeneratorExit`` propagate unchanged. Pass InputError before training, RunError during
+    it.
     """
     try:
         yield

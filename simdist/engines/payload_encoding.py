@@ -40,11 +40,9 @@ _MAX_CACHED_DESCRIPTORS = 4096
 class GroupRanks:
     """The process-group ranks whose data a tensor holds, and the tensor dimension that indexes them.
 
-    Attributes:
-        places: The ranks on the collective's axis.
-        lead: Number of leading dimensions that index workers.
-        dim: The leading dimension that indexes ``places``, or None if the tensor belongs to a single rank. The other
-            leading dimensions index process groups, which share the same stochastic-rounding noise.
+    The tensor stacks several emulated workers' data along its first ``lead`` dimensions. Of these, ``dim`` indexes the
+    group ranks ``places``; it is None if the tensor belongs to a single rank. The others index process groups, which
+    share the same stochastic-rounding noise.
     """
 
     places: Sequence[int]
@@ -56,9 +54,8 @@ class GroupRanks:
 class RequestCodec:
     """The encoder and decoder for the tensors of one collective (``request``). With ``codec`` None, it does nothing.
 
-    Attributes:
-        passes: The compute dtype of forward and backward, if they consume or produce the tensor; else None.
-        cache: Timing records shared by all collectives of a run, since most recur in every step.
+    ``passes`` is the compute dtype of forward and backward if they consume or produce the tensor, else None. ``cache``
+    holds the byte counts and encoding costs of all collectives so far, since most recur in every training step.
     """
 
     codec: Codec | None
@@ -73,7 +70,7 @@ class RequestCodec:
     def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
         """Encode and decode ``x``, the input of the ranks ``members`` to a reduction, as sending it would.
 
-        Returns the decoded tensor, in the dtype in which it is summed, and the size of what one rank sends.
+        Returns the decoded tensor, in the dtype in which it is summed, and one rank's encoded bytes and element count.
         """
         if self.codec is None:
             return x, _sent(x, (x,), members)
@@ -90,7 +87,10 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Encode and decode an all-reduce's sum ``x``, as sending it back does. Its first ``lead`` dims are workers."""
+        """Return an all-reduce's sum ``x`` as ranks receive it: encoded and decoded again, if the sum itself is sent.
+
+        The first ``lead`` dimensions of ``x`` index emulated workers whose tensors are stacked.
+        """
         if self.codec is None or self.codec.reduction == "gather":
             return x
         if self.codec.pointwise:
@@ -128,7 +128,10 @@ class RequestCodec:
         )
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
-        """Join decoded slices ``[*workers, slices, length]`` (``lead`` worker dims) to their unencoded ``shape``."""
+        """Join the per-destination chunks of a reduction's input into the input's original ``shape``, without padding.
+
+        ``rows`` is ``[*workers, chunks, length]``. Its first ``lead`` dimensions, like those of ``shape``, are workers.
+        """
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim = self.request.dim
@@ -208,7 +211,7 @@ class RequestCodec:
         return x.expand(*(len(members.places) if i == members.dim else n for i, n in enumerate(x.shape)))
 
     def _noise(self, members: GroupRanks, what: str = "") -> Noise:
-        """Return the random source for stochastic rounding on the ranks ``members``; ``what`` is added to its key."""
+        """Return the RNG for stochastic rounding on the ranks ``members``; each ``what`` gives a separate stream."""
         assert self.codec is not None
         if self.codec.random == "no":
             return silent
@@ -242,7 +245,10 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return a record for counting bytes and time of each collective actually run, given one rank's input size."""
+        """Return the bytes and encoding costs of each collective that implements this one, or ``()`` without a codec.
+
+        ``sent`` has one rank's encoded bytes and element count. An int8 all-reduce is an all-to-all and an all-gather.
+        """
         if self.codec is None:
             return ()
         request = self.request

@@ -40,7 +40,7 @@ def count_svd(m: int, n: int, full: bool = False, vectors: bool = True) -> float
 
 
 def count_eigh(n: int, vectors: bool = True) -> float:
-    """Return the FLOPs of a symmetric eigendecomposition."""
+    """Return the FLOPs of computing a symmetric n x n matrix's eigenvalues and, if ``vectors``, its eigenvectors."""
     return (9.0 if vectors else 4.0 / 3) * n**3
 
 

@@ -16,8 +16,7 @@ def decide(x: Tensor, planned: T) -> T:
     """Convert a one-element tensor to the type of ``planned`` (bool or int), for use in a branch or a shape.
 
     Meta tensors have no values, so for them this returns ``planned``: the outcome that a dry run (``simdist plan``)
-    assumes. Pass the typical case, such as well-conditioned matrices, no fallback, or a low-rank optimizer's initial
-    rank.
+    assumes. Pass the typical case, e.g. well-conditioned matrices, no fallback, or a low-rank optimizer's initial rank.
 
     >>> import torch
     >>> decide(torch.tensor(3), planned=0), decide(torch.empty((), device="meta"), planned=True)

@@ -71,7 +71,7 @@ class GramFactor(NamedTuple):
 
     @property
     def has_16_bits(self) -> Tensor:
-        """Whether the Gram matrix may have been rounded to 16 bits, ``[..., 1, 1]``. True for an all-zero matrix."""
+        """Whether each Gram matrix may have been rounded to float16 or bfloat16, ``[..., 1, 1]``. True if all zero."""
         return self.precision > torch.finfo(torch.float32).eps
 
     @property
@@ -137,18 +137,16 @@ def factorize_gram(
     differences between column norms, which reach a factor of 7000 in Dion, therefore cost no accuracy.
 
     A column is dropped if it is zero, is rounding noise relative to the whole matrix, or depends on earlier columns,
-    since normalizing it would only amplify noise. All columns are dropped if the Gram matrix overflowed or saturated in
-    float16.
+    since normalizing it would only amplify noise. All are dropped if ``gram`` overflowed or saturated in float16.
 
     Args:
         gram: symmetric positive semidefinite up to rounding, with the values received from the all-reduce.
         length: number of rows of W, i.e. the number of terms summed in float64 for each entry.
-        noise: a column is noise if its component orthogonal to the earlier columns is below this fraction of W's
-            Frobenius norm.
+        noise: a column is noise if its part orthogonal to earlier columns is below this fraction of W's Frobenius norm.
         blocks: whether the matrices ``[..., blocks, r, r]`` belong to column blocks of one W, to whose Frobenius norm
             ``noise`` then refers.
         floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
-        decide: evaluates the branch that selects the slower factorization for dependent columns.
+        decide: converts (a condition tensor, its usual value) to a bool; False takes the slow path that drops columns.
     """
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)

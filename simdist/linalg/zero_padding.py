@@ -20,7 +20,10 @@ _FILLED = "_simdist_filled_entries"
 
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
-    """Zero-pad ``x`` to length ``count`` along ``dim``. Write to the result only through :func:`skip_padding`."""
+    """Zero-pad ``x`` to length ``count`` along ``dim``. Large padding on the CPU occupies no memory.
+
+    Write to the result only through :func:`skip_padding`, which otherwise assumes that the padding is still zero.
+    """
     shape = list(x.shape)
     filled = x.shape[dim]
     if filled == count:
@@ -48,12 +51,11 @@ def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
 def skip_padding(
     function: Callable[..., Tensor], filled: int, padded: Sequence[Tensor], *others: Tensor | float
 ) -> Tensor:
-    """Return ``function(*padded, *others)`` for zero-padded batches of matrices, without computing the padding.
+    """Return ``function(*padded, *others)`` for batches of ``filled`` matrices plus zero padding, skipping the padding.
 
-    Args:
-        function: Maps batches ``[..., matrices, rows, columns]`` to one such batch, treating each matrix independently.
-            It must return zeros where all of ``padded`` are zero, and may overwrite and return its first argument.
-        filled: The number of matrices before the padding. If the padding is not zero, the whole batch is computed.
+    ``function`` maps batches ``[..., matrices, rows, columns]`` to one such batch, treating each matrix independently.
+    It must return zeros where all of ``padded`` are zero, and may overwrite and return its first argument. If the
+    padding is not zero, the whole batch is computed.
     """
     operands = (*padded, *others)
     count = padded[0].shape[-3]

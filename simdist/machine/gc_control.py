@@ -17,9 +17,7 @@ def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
     """Disable full (generation 2) garbage collections within the context, while still collecting the young generations.
 
     A full collection scans the state of every emulated worker, which with 4,096 workers takes a third of the step time.
-
-    Args:
-        young_threshold: allocations between young-generation collections, or None to keep the current threshold.
+    ``young_threshold`` is the number of allocations between young-generation collections; None keeps the current one.
     """
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young_threshold or young, middle, _NEVER)

@@ -6,12 +6,11 @@ Three things keep an event cheap:
   to send, so a rate change does not touch its flows (virtual time: Parekh & Gallager, IEEE/ACM ToN 1(3), 1993).
 - Progressive filling reruns only on *open* links: those whose flows changed, and those that carry a group whose
   bottleneck is open. Other groups keep their rates. The result is max-min fair unless one of them is now faster than
-  the level of a link that it crosses (Bertsekas & Gallager, Data Networks, 6.5.2); then its bottleneck is opened too.
+  the fair share of a link on its route (Bertsekas & Gallager, Data Networks, 6.5.2); then its bottleneck is opened too.
 - The next completion comes from a heap with one entry per bottleneck link.
 
 The code is in the subset of Python that numba compiles, and :mod:`simdist.network.flow_solver` runs it. It must stay in
-one file, because numba's cache notices changes only in the file of the entry point. Rates are in bit/s and times in
-seconds.
+one file, because numba's cache notices changes only in the entry point's file. Rates are in bit/s and times in seconds.
 """
 
 from __future__ import annotations
@@ -43,16 +42,14 @@ def advance(
     capacities_changed: bool,
     max_work: int,
 ) -> tuple[int, float, int, int]:
-    """Start flows at time ``now`` and process the completions up to time ``until``, or until ``max_work`` is done.
+    """Start network flows at ``now`` and simulate until ``until`` (seconds), or for about ``max_work`` table visits.
 
-    Args:
-        filling: the open links, by their share.
-        endings: all links used so far, by the next completion among the groups that they limit.
-        starts: (key, group, bits, n, link 1, ..., link n) for each new flow; n is 0 if the group is not new.
-        finished: receives (key, time) for each flow that sent its last bit.
+    The mappings are state tables, updated in place. A group is the flows on one route, and a hop is one of its links.
+    ``filling`` is a heap of the links whose rates need recomputing, by bit/s per flow; ``endings`` is a heap of all
+    links used so far, by the next completion of a flow that they limit. ``starts`` has (flow ID, group, bits, n, link
+    1, ..., link n) per new flow, with n = 0 for a known group. ``finished`` receives (flow ID, time of last bit sent).
 
-    Returns:
-        The number of finished flows, the time of the next completion, a group with rate zero or 0, and the work done.
+    Returns (number of finished flows, next completion time, index of a group with rate zero or 0 if none, visits made).
     """
     totals = counters[0]
     totals.finished = stalled_group = 0
@@ -139,7 +136,7 @@ def _finish_flows(
     finished: MutableSequence[float],
     now: float,
 ) -> None:
-    """Remove the flows that end at time ``now``, within the tolerance."""
+    """Remove the flows that end at ``now`` seconds, up to rounding, and write their (ID, time) to ``finished``."""
     while totals.known_links and endings[1].key < math.inf:
         link_index, before = endings[1].link, totals.finished
         hop_index = links[link_index].first_hop
@@ -166,7 +163,7 @@ def _finish_flows(
 
 
 def _add_crossing(link: Link, hops: Mapping[int, Hop], hop_index: int, is_first: bool) -> None:
-    """Count one more flow on a link, and list its group there if it is the group's first."""
+    """Count a new flow on ``link``. If it is its route's first, add ``hops[hop_index]`` to the link's route list."""
     link.flows += 1
     if is_first:
         hops[hop_index].previous, hops[hop_index].next = 0, link.first_hop
@@ -174,7 +171,7 @@ def _add_crossing(link: Link, hops: Mapping[int, Hop], hop_index: int, is_first:
 
 
 def _remove_crossing(link: Link, hops: Mapping[int, Hop], hop_index: int, is_last: bool) -> None:
-    """Count one flow less on a link, and unlist its group there if it was the group's last."""
+    """Count one flow less on ``link``. If it was its route's last, drop ``hops[hop_index]`` from the link's routes."""
     link.flows -= 1
     if is_last:
         hop = hops[hop_index]
@@ -193,7 +190,7 @@ def _open_route(
 
 
 def _open_link(links: Mapping[int, Link], filling: Mapping[int, HeapRow], totals: Totals, link_index: int) -> None:
-    """Mark a link for the next solve, unless it is idle."""
+    """Queue a link in ``filling`` to have its flows' rates recomputed, unless it has no flows or is queued already."""
     if links[link_index].flows and not links[link_index].is_open:
         links[link_index].is_open = 1
         totals.open_links += 1
@@ -208,7 +205,10 @@ def _open_dependent_links(
     totals: Totals,
     follow_all: bool,
 ) -> None:
-    """Open all links of the groups that an open link limits (or carries, with ``follow_all``), transitively."""
+    """Extend ``filling``, the queue of links whose flows need new rates, by the links that those rates affect.
+
+    A flow's whole route is added, transitively, if its bottleneck (with ``follow_all``, any of its links) is queued.
+    """
     position = 0
     while position < totals.open_links:
         position += 1
@@ -231,9 +231,10 @@ def _fill_links(
     capacities: Sequence[float],
     now: float,
 ) -> None:
-    """Saturate the open links in the order of their shares, assuming that groups limited elsewhere keep their rates.
+    """Recompute max-min fair rates on the links queued in ``filling``, and their next completion times in ``endings``.
 
-    If that holds, the links are closed. Otherwise they stay open, along with those groups' bottlenecks.
+    Links are saturated in order of bit/s per flow, assuming that flows whose bottleneck is not queued keep their rates.
+    If that holds, the queue is emptied. Otherwise those bottlenecks are added to it for another call.
     """
     size = opened = totals.open_links
     totals.stalled_group = 0
@@ -284,7 +285,7 @@ def _saturate_link(
     rate: float,
     now: float,
 ) -> float:
-    """Set the rate of a link's unsettled groups, and return the time of their next completion."""
+    """Assign ``rate`` bit/s to each flow on a link that has no final rate yet; return their earliest end in seconds."""
     end, hop_index = math.inf, links[link_index].first_hop
     while hop_index:
         group_index, hop_index = hops[hop_index].group, hops[hop_index].next
@@ -314,7 +315,10 @@ def _end_time(group: Group, flow: Flow) -> float:
 
 
 def _merge_flows(flows: Mapping[int, Flow], first: int, second: int) -> int:
-    """Merge two skew heaps of flows, ordered by goal, and return the root (Sleator & Tarjan, SICOMP 15(1), 1986)."""
+    """Merge the skew heaps rooted at ``flows[first]`` and ``flows[second]``, and return the new root's index.
+
+    The root is the flow with the fewest bits left to send (skew heaps: Sleator & Tarjan, SICOMP 15(1), 1986).
+    """
     parent = 0  # Row 0 holds the root as its left child.
     while first and second:
         if flows[second].goal < flows[first].goal:
@@ -337,7 +341,7 @@ def _set_key(heap: Mapping[int, HeapRow], size: int, link: int, key: float) -> N
 
 
 def _sift_down(heap: Mapping[int, HeapRow], size: int, position: int, link: int, key: float) -> None:
-    """Replace the entry at ``position`` and restore the heap order below it."""
+    """Put ``link`` with priority ``key`` at ``position`` of a 1-based min-heap of ``size`` entries; sift it down."""
     while 2 * position <= size:
         child = 2 * position
         child += child < size and heap[child + 1].key < heap[child].key

@@ -71,16 +71,10 @@ def compute_window_seconds(windows: Sequence[WindowLimit], sizes: npt.ArrayLike)
 
 
 def drain(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start: float = 0.0) -> Floats:
-    """Simulate flows that start together and return the seconds until each one arrives.
+    """Simulate transfers of ``sizes`` bytes over ``routes`` that start together; return the seconds until each arrives.
 
-    Args:
-        sharing: the link capacities.
-        routes: route of each flow.
-        sizes: size of each flow in bytes. An empty flow incurs only its latency.
-        start: absolute start time, used to look up time-varying capacities.
-
-    Raises:
-        RunError: if a flow needs a link that is down permanently.
+    ``sharing`` provides the link capacities, which may depend on the absolute ``start`` time in seconds. An empty
+    transfer incurs only its latency. Raises RunError if a transfer needs a link that is down permanently.
     """
     bits = np.array(sizes, dtype=np.float64) * 8
     latencies = np.array([route.latency for route in routes], dtype=np.float64)
@@ -96,7 +90,10 @@ def drain(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start
 
 
 def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, start: float) -> Floats:
-    """Return the seconds until each flow sends its last bit, updating rates at each completion or capacity change."""
+    """Return the seconds until each flow sends its last bit, updating rates at each completion or capacity change.
+
+    Flow i sends ``bits[i]`` over the links ``routes[i]``, from ``start`` seconds on. ``sharing`` has the capacities.
+    """
     solver = FlowSolver(sharing, start)
     for flow, (links, size) in enumerate(zip(routes, bits.tolist(), strict=True)):
         if links and size:
@@ -123,16 +120,12 @@ def _disjoint(routes: Sequence[Links]) -> bool:
 
 
 class FlowSimulator:
-    """An event-driven simulator for flows that start at different times.
+    """An event-driven simulator for network transfers (flows) that start at different times.
 
     Add flows with :meth:`start`, get the next event time from :meth:`next_time`, and move to it with :meth:`advance`.
 
-    Args:
-        sharing: the link capacities.
-        start: absolute time of this simulator's time zero, used to look up time-varying capacities. All other times are
-            relative to it.
-        watch: called with (time, bit/s in use per link) whenever rates change. If it is called repeatedly for one time,
-            the last call is final.
+    ``sharing`` provides the link capacities, which may vary over time. Times are seconds after the absolute ``start``.
+    ``watch`` is called with (time, bit/s in use per link) whenever rates change; the last call for a time is final.
     """
 
     def __init__(
@@ -148,7 +141,7 @@ class FlowSimulator:
         self._stale = False
 
     def start(self, flow_id: int, route: Route, size: int, now: float) -> None:
-        """Start a flow of ``size`` bytes at time ``now``. All earlier events must already have been processed."""
+        """Start a flow of ``size`` bytes at ``now`` seconds. All earlier events must already have been processed."""
         assert now >= self._now, "flows must start in chronological order"
         if now > self._now:
             if self._stale:
@@ -164,10 +157,9 @@ class FlowSimulator:
             heapq.heappush(self._arrivals, (now + latency, self._counter, flow_id))
 
     def next_time(self) -> float | None:
-        """Return the time of the next flow completion, arrival or capacity change, or None if there are no flows.
+        """Return the time in seconds at which a flow next finishes sending or arrives, or a link's capacity changes.
 
-        Raises:
-            RunError: if a flow needs a link that is down permanently.
+        Returns None if there are no flows. Raises RunError if a flow needs a link that is down permanently.
         """
         if self._stale:
             self._solve()
@@ -177,7 +169,7 @@ class FlowSimulator:
         return None if upcoming == math.inf else upcoming
 
     def advance(self, to: float) -> list[int]:
-        """Advance to time ``to`` and return the IDs of the flows that arrived, in order of arrival.
+        """Advance the clock to ``to`` seconds and return the IDs of the flows that arrived, in order of arrival.
 
         Ties are ordered by when the flows finished sending.
         """
@@ -195,7 +187,7 @@ class FlowSimulator:
         return arrived
 
     def _solve(self, until: float = -math.inf) -> None:
-        """Start the new flows, update the rates, and schedule the arrivals of the flows that end by ``until``."""
+        """Start the new flows, update the rates, and schedule the arrivals of flows fully sent by ``until`` seconds."""
         now, self._stale = self._now, False
         if finished := self._solver.run(now, until):
             for key in sorted(finished[::2]):

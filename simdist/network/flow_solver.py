@@ -1,4 +1,4 @@
-"""The state of the flow kernel (:mod:`simdist.network.flow_kernel`), which runs interpreted or compiled.
+"""Driver of the network simulator's inner loop, or *kernel* (:mod:`simdist.network.flow_kernel`), compiled on demand.
 
 Loading numba and the compiled kernel takes longer than most simulations. A process therefore interprets the kernel
 until that has cost about as much, and then switches, also in the middle of a simulation. Both forms perform the same
@@ -42,7 +42,7 @@ _Kernel = Callable[..., tuple[int, float, int, int]]
 
 @cache
 def _load_compiled_kernel() -> _Kernel:
-    """Compile the kernel, or load it from numba's cache on disk."""
+    """Return the network simulator's inner loop, ``flow_kernel.advance``, compiled by numba or from its disk cache."""
     import numba
     from numba.extending import register_jitable
 
@@ -60,7 +60,10 @@ def _load_compiled_kernel() -> _Kernel:
 
 
 def load_kernel_ahead(factor: float) -> None:
-    """Switch to compiled code now if ``factor`` times the work so far would, so that forked processes inherit it."""
+    """Load the numba-compiled network simulator now, if it will pay off, so that forked processes inherit it.
+
+    It pays off if ``factor`` times the simulation work done so far would take about a second or more in plain Python.
+    """
     global interpreter_budget
     if (_INITIAL_BUDGET - interpreter_budget) * factor >= _INITIAL_BUDGET:
         interpreter_budget = 0
@@ -68,14 +71,10 @@ def load_kernel_ahead(factor: float) -> None:
 
 
 class FlowSolver:
-    """The flows that are sending over a set of links, and the times at which they send their last bits.
+    """Computes when network transfers (flows) that share links max-min fairly send their last bits.
 
-    Args:
-        sharing: the link capacities.
-        start: absolute time of this solver's time zero, used to look up time-varying capacities.
-
-    Attributes:
-        next_event: time of the next completion or capacity change after the last :meth:`run`, or infinity.
+    ``sharing`` provides the link capacities, which may vary over time. Times are seconds after the absolute ``start``.
+    ``next_event`` is the time of the next completion or capacity change after the last :meth:`run`, or infinity.
     """
 
     def __init__(self, sharing: Sharing, start: float = 0.0) -> None:
@@ -96,7 +95,7 @@ class FlowSolver:
         self._change = 0.0
 
     def add(self, key: int, links: Links, bits: float) -> None:
-        """Add a flow of a positive size over at least one link. It starts in the next :meth:`run`."""
+        """Add a flow with ID ``key`` that sends ``bits`` > 0 over one or more ``links``, from the next :meth:`run`."""
         group = self._groups.get(links)
         if group is None:
             if min(links) < 0 or max(links) >= len(self._capacities):  # Compiled code does not check indices.
@@ -109,16 +108,11 @@ class FlowSolver:
         self._active += 1
 
     def run(self, now: float, until: float) -> array[float]:
-        """Start the added flows at time ``now``, and simulate up to time ``until`` or the next capacity change.
+        """Start the added flows at ``now`` seconds, and simulate to ``until`` seconds or the next link capacity change.
 
-        ``now`` must not be after :attr:`next_event`. A long simulation returns early; call this again with
-        ``now = next_event`` to continue.
-
-        Returns:
-            The key and the end time of each flow that finished, in one flat array.
-
-        Raises:
-            RunError: if a flow needs a link that is down permanently.
+        ``now`` must not be after :attr:`next_event`, the next completion or capacity change. A long simulation returns
+        early; call this again with ``now = next_event`` to continue. Returns ``[ID, end time, ID, end time, ...]`` for
+        the flows that finished. Raises RunError if a flow needs a link that is down permanently.
         """
         global interpreter_budget
         changed = self._change <= now
@@ -161,7 +155,7 @@ class FlowSolver:
         self._bind_kernel()
 
     def _allocate_tables(self) -> None:
-        """Make room for all flows and routes, and switch to compiled code once the interpreter's budget is spent."""
+        """Grow the state tables to fit all flows and routes; switch to numba after about a second's work in Python."""
         rows = self._rows = max(self._rows, 2 * self._active, 2 * self._hops, 64)
         self._finished = array("d", bytes(16 * rows))
         if self._is_compiled or interpreter_budget <= 0:

@@ -26,10 +26,10 @@ _NO_PATH: CostedPath = math.inf, ()
 
 
 class HubRoutes:
-    """Finder of the first shortest paths, in graph node order, between nodes that only hubs connect.
+    """Finds shortest paths between nodes that are connected only through hubs: switches with very many neighbors.
 
-    Args:
-        search: returns the first shortest path from a node to a hub.
+    ``leaving`` and ``entering`` list the (neighbor, cost) of each node's outgoing and incoming links. Ties between
+    paths go to the lowest node indices. ``search(node, hub)`` returns the (cost, nodes) of such a shortest path.
     """
 
     def __init__(self, leaving: Adjacency, entering: Adjacency, search: Callable[[int, int], CostedPath]) -> None:
@@ -45,7 +45,10 @@ class HubRoutes:
         self._from_hubs: dict[int, tuple[Sequence[float], Sequence[tuple[int, ...]]]] = {}
 
     def find_path(self, source: int, target: int) -> tuple[int, ...] | None:
-        """Return the nodes of the first shortest path, or None if the nodes may be connected without a hub."""
+        """Return the nodes of the shortest path from ``source`` to ``target``; ties go to the lowest node indices.
+
+        Returns None if a path may exist that avoids all hubs, the switches with very many neighbors.
+        """
         if not self._hubs or self._region[source] == self._region[target]:
             return None
         if source not in self._to_hubs:
@@ -63,7 +66,10 @@ def _unzip(paths: Sequence[CostedPath]) -> tuple[Sequence[float], Sequence[tuple
 
 
 def _search_from(hub: int, leaving: Adjacency) -> dict[int, CostedPath]:
-    """Return the first shortest path from ``hub`` to each reachable node (Dijkstra's algorithm)."""
+    """Map each node reachable from the node ``hub`` to the (cost, nodes) of its shortest path (Dijkstra's algorithm).
+
+    ``leaving`` lists the (neighbor, cost) of each node's outgoing links. Ties go to the lowest node indices.
+    """
     found: dict[int, CostedPath] = {}
     queue: list[CostedPath] = [(0, (hub,))]
     while queue:

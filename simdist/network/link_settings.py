@@ -113,7 +113,7 @@ class LinkSettings(LinkAliases):
         return packets * ((self.mtu or _DEFAULT_MTU) - self.header_bytes)
 
     def window_over(self, latency: float) -> WindowLimit:
-        """Return how the cap on bytes in flight slows a connection with the given one-way latency in seconds."""
+        """Return the throughput limit that the TCP window imposes at a one-way ``latency`` in seconds."""
         round_trip = 2 * latency
         if self.window is None and round_trip < LONG_ROUND_TRIP_SECONDS:
             return WindowLimit()
@@ -121,14 +121,10 @@ class LinkSettings(LinkAliases):
         return WindowLimit.from_round_trip(in_flight, round_trip)
 
     def variation(self, names: Sequence[str], bandwidths: Floats) -> Variation | None:
-        """Combine the trace, jitter and outages for the given links; return None if their bandwidth is constant.
+        """Return the links' bandwidth multipliers over time from the trace, jitter and outages; None if none is set.
 
-        Args:
-            names: link names.
-            bandwidths: nominal bandwidth of each link in bit/s.
-
-        Raises:
-            InputError: if the trace file is invalid or a referenced link does not exist.
+        ``names`` and ``bandwidths`` give each link's name and nominal bit/s. Raises InputError if the trace file is
+        invalid or a referenced link does not exist.
         """
         parts: list[Variation] = []
         if self.trace is not None:

@@ -27,11 +27,8 @@ RELATIVE_TOLERANCE = 1e-13
 class FlowIncidence:
     """A sparse flow-to-link incidence matrix, stored as one (flow, link) pair per link on each route.
 
-    Attributes:
-        flows: number of flows.
-        used: indices of the links that any flow crosses.
-        flow_of: flow index of each pair.
-        link_of: link of each pair, as an index into ``used``.
+    ``flows`` is the number of flows (network transfers), and ``used`` has the indices of the links that any crosses.
+    Pair i says that the flow ``flow_of[i]`` crosses the link ``used[link_of[i]]``.
     """
 
     flows: int
@@ -50,12 +47,11 @@ class FlowIncidence:
         return cls(len(routes), used, np.repeat(np.arange(len(routes)), lengths), index_of[crossed])
 
     def rates(self, capacities: Floats) -> Floats:
-        """Return the max-min fair rate of each flow, or infinity for a flow that crosses no link.
+        """Return each flow's max-min fair bit/s given each link's capacity in bit/s; infinity if it crosses no link.
 
-        Each iteration saturates all bottleneck links at once. A link is a bottleneck if its equal share of the
-        remaining capacity is the smallest on the route of every flow that crosses it. That share is its flows' final
-        rate, even if lower rates elsewhere are still undecided (bottleneck structure: Ros-Giralt et al., POMACS 3(3),
-        2019).
+        Each iteration saturates all bottleneck links at once: those whose equal share of the remaining capacity is the
+        smallest on the route of every flow that crosses them. That share is those flows' final rate, even if lower
+        rates elsewhere are still undecided (bottleneck structure: Ros-Giralt et al., POMACS 3(3), 2019).
         """
         rates = np.full(self.flows, np.inf)
         flow_of, link_of = self.flow_of, self.link_of
@@ -94,11 +90,8 @@ class Sharing:
 
     Collectives repeat the same sets of routes, so rates are cached per set until the capacities change.
 
-    Attributes:
-        capacities: nominal capacity of each link in bit/s.
-
     Args:
-        capacities: nominal capacity of each link in bit/s.
+        capacities: nominal capacity of each link in bit/s; also available as an attribute.
         variation: time-varying capacity factors, or None for constant capacities. If it covers only the first links,
             the rest stay constant.
         names: link names, for error messages.
@@ -124,7 +117,7 @@ class Sharing:
         return self._variation is not None
 
     def capacities_at(self, now: float) -> Floats:
-        """Return the capacity of each link in bit/s at time ``now``."""
+        """Return the capacity of each link in bit/s at ``now`` simulated seconds."""
         if not self._since <= now < self._until:
             assert self._variation is not None
             factors = self._variation.factors(now)
@@ -136,12 +129,12 @@ class Sharing:
         return self._current
 
     def next_change(self, now: float) -> float:
-        """Return the first time after ``now`` at which a capacity may change, or infinity if there is none."""
+        """Return the first time after ``now``, in seconds, at which a link's capacity may change; infinity if never."""
         self.capacities_at(now)
         return self._until
 
     def rates(self, routes: tuple[Links, ...], now: float = 0.0) -> Floats:
-        """Return the max-min fair rate of each flow in bit/s at time ``now``."""
+        """Return each flow's max-min fair bit/s at ``now`` seconds. ``routes`` has the link indices of each flow."""
         capacities = self.capacities_at(now)
         cached = self._cache.get(routes)
         if cached is None:

@@ -29,9 +29,8 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
-    Attributes:
-        layout: all that determines the paths between hosts.
-        limits: all else that determines the routes, such as the TCP window.
+    ``layout`` is a cache key of all that determines the paths between hosts, and ``limits`` is a key of all else that
+    determines the routes, such as the TCP window.
     """
 
     layout: object
@@ -48,17 +47,13 @@ _recent_routings = deque[_Routing](maxlen=16)
 class IntraHostLinks:
     """The simulated links between workers on the same machine (such as NVLink), for all hosts with several workers.
 
-    Depending on the settings, a host has per-worker links, one shared link, both or neither.
+    ``hosts`` names each worker's host. ``settings`` gives the bandwidths and latency, and so whether a host has
+    per-worker links, one shared link, both or neither. The links get network-wide indices starting at ``first``.
 
     Attributes:
         links: link names: ``"worker3->host0 inside"``, ``"host0 inside->worker3"`` or ``"host0 inside"`` (shared).
         capacities: capacity of each link in bit/s.
         out, into: index of each worker's outgoing and incoming link, or -1 if it has none; shape [workers].
-
-    Args:
-        hosts: the host of each worker.
-        settings: provides the intra-host bandwidths and latency.
-        first: network-wide index of the first link created here.
     """
 
     def __init__(self, hosts: Sequence[str], settings: LinkSettings, first: int) -> None:
@@ -127,8 +122,7 @@ class Network:
         islands: island index of each worker; an island is a set of nearby workers.
         servers: server of each worker: its host, or the machine that contains its host.
         cards: index of the NIC that each worker uses on its server.
-        long_distance_mask: mask of the long-distance links between switches, whose speed hosts cannot infer from their
-            own NICs.
+        long_distance_mask: marks long-distance links between switches, whose speed hosts cannot infer from their NICs.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
         parallel_connections: connections over which each transfer is spread.
         route_results: a cache for results that follow from the routes, shared by networks that differ only in rates.
@@ -253,7 +247,10 @@ class Network:
 
 
 def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats, dict[tuple[str, str], int]]:
-    """Return each link's name and bandwidth, and each directed edge's link index (shared if half-duplex)."""
+    """Return each link's name, each link's bandwidth in bit/s, and a map from directed edge to link index.
+
+    ``duplex`` (``full`` or ``half``) is the edges' default mode. Both directions of a half-duplex edge are one link.
+    """
     names: list[str] = []
     bandwidths: list[float] = []
     link_of: dict[tuple[str, str], int] = {}

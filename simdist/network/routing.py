@@ -53,7 +53,7 @@ class _Destination:
         self._resolved = {node}
 
     def resolve(self, node: int) -> None:
-        """Extend the search until the costs of ``node`` and of all nodes on its shortest paths are final."""
+        """Extend the Dijkstra search until ``node`` and all nodes on its shortest paths have their final distances."""
         if node in self._resolved:
             return
         self._resolved.add(node)
@@ -80,7 +80,10 @@ class _Destination:
             bound = min(bound, self._cost.get(node, math.inf))
 
     def find_first_path(self, node: int) -> CostedPath:
-        """Return the cost and the nodes of the first shortest path from ``node``."""
+        """Return the (cost, nodes) of the shortest path from ``node`` to the destination, or ``(inf, ())`` if none.
+
+        The cost is an integer that orders paths by latency, then by hop count. Ties go to the lowest node indices.
+        """
         self.resolve(node)
         return (self._cost[node], tuple(self.path(node, 0))) if node in self._cost else (math.inf, ())
 
@@ -93,7 +96,7 @@ class _Destination:
         return cheaper
 
     def path(self, node: int, number: int) -> list[int]:
-        """Return the nodes of shortest path ``number`` from ``node``, counting from 0 in graph node order."""
+        """Return shortest path ``number`` (from 0, ordered by node indices) from ``node`` to the destination."""
         path = [node]
         while path[-1] != self._node:
             if number == 0:  # The first path needs no path counts.
@@ -110,12 +113,12 @@ class _Destination:
         return path
 
     def _next_hops(self, node: int) -> list[int]:
-        """Return the next hops on all shortest paths from a resolved node, in graph order."""
+        """Return the sorted next hops of all shortest paths from ``node``, once the Dijkstra search has settled it."""
         remaining = self._cost[node]
         return [near for near, cost in self._leaving[node] if self._cost.get(near) == remaining - cost]
 
     def count_paths(self, node: int) -> int:
-        """Count the shortest paths from a resolved node to the destination."""
+        """Count the shortest paths from ``node`` to the destination. Call :meth:`resolve` on the node first."""
         stack = [node]
         while stack:
             here = stack[-1]
@@ -130,13 +133,11 @@ class _Destination:
 
 
 class RouteFinder:
-    """A route finder that caches its shortest-path searches by destination.
+    """Finds the lowest-latency routes in a network graph, and caches its searches by destination.
 
-    Args:
-        graph: directed edges with ``latency`` (s). Later changes to the graph are ignored.
-        links: capacity index of each directed edge; both directions may share one.
-        policy: ``shortest`` or ``ecmp``.
-        seed: seed of the hash that assigns host pairs to paths under ``ecmp``.
+    The edges of ``graph`` have a ``latency`` in seconds; later changes to it are ignored. ``links`` maps each directed
+    edge to a link index, which both directions may share. Among equally short paths, the ``policy`` ``shortest`` takes
+    the first in node order, and ``ecmp`` picks one by hashing the pair of hosts with ``seed``.
     """
 
     def __init__(
@@ -198,8 +199,8 @@ class RouteFinder:
     def find_access_link(self, node: str) -> tuple[str, int, int, float, float] | None:
         """Return (neighbor, uplink, downlink, up latency, down latency) for a node with one neighbor, else None.
 
-        Latencies are in seconds. Under ``shortest`` routing, the rest of the path between two such nodes depends only
-        on their neighbors.
+        Links are given by index and latencies in seconds; up is toward the neighbor. Without multi-path (ECMP) routing,
+        the rest of the path between two such nodes depends only on their neighbors.
         """
         gate = self._gateway.get(self._order[node])
         if gate is None:

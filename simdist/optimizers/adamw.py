@@ -108,7 +108,10 @@ class AdamWBase(Rule):
         return [(1 - beta**step).to(dtype) if step.ndim else 1 - beta**step for beta in self.betas]
 
     def _overwrite(self, stack: Stack, tensors: Sequence[Tensor], corrections: Sequence[Tensor], lr: float) -> None:
-        """Take an AdamW step in place. ``tensors`` are the weights, gradient (read only), first and second moment."""
+        """Take an AdamW step in place. ``tensors`` are the weights, gradient (read only), first and second moment.
+
+        ``corrections`` are the two moments' bias corrections ``1 - beta^step``, and ``stack`` sets the weight decay.
+        """
         beta1, beta2 = self.betas
         x = tensors[0]
         corrections = [one.expand_as(x) if one.ndim else one for one in corrections]

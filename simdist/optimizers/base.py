@@ -144,9 +144,9 @@ class Rule(Settings, ABC):
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return the number k such that the optimizer needs same-shape parameters in batches of a multiple of k.
+        """Return k such that the number of same-shape parameters that are updated as one batch must be a multiple of k.
 
-        Batches are padded with zero tensors. For example, k is 8 if 8 ranks must each orthonormalize equally many.
+        Batches are padded with zero tensors. For example, k is 8 if 8 ranks must each orthonormalize as many matrices.
         """
         return 1
 
@@ -155,7 +155,7 @@ class Rule(Settings, ABC):
 
         This sets how far the update can overlap with backward (``overlap.policy: dataflow``, or ``buckets`` in
         ``simdist.optim``). The default is 1 for an elementwise optimizer, all of them if costs depend on the data, and
-        otherwise one matrix per worker that shares the update. An inherited result is verified by trial updates.
+        otherwise one matrix per rank that shares the update. If a subclass inherits this, trial updates verify it.
         """
         if self.elementwise:
             return 1
@@ -203,7 +203,7 @@ class Rule(Settings, ABC):
         return self
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:
-        """Return ``x * (1 - lr * wd)``, the weights ``x`` after the decoupled weight decay that ``stack`` sets."""
+        """Return the weights ``x`` times ``1 - lr * weight_decay``, with the decay of the parameter group ``stack``."""
         decay = self.weight_decay if stack.decay is True else stack.decay
         return x * (1.0 - lr * decay) if decay > 0 else x
 
@@ -240,10 +240,9 @@ class Rule(Settings, ABC):
     ) -> tuple[Tensor, Any]:
         """Take one optimizer step on ``x``, a stack of same-shape parameter shards; return the new ``x`` and state.
 
-        ``grad`` holds this worker's shard of the gradient. It is averaged over FSDP shards, and also over replicas
-        unless :meth:`syncs_replicas` is True. ``lr`` is the scheduled learning rate. Collectives issued through
-        ``worker`` are already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with
-        ``worker.observe``.
+        ``grad`` is this worker's gradient shard, averaged over FSDP shards, and also over replicas unless the optimizer
+        does that itself (:meth:`syncs_replicas`). ``lr`` is the scheduled learning rate. Collectives on ``worker`` are
+        already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
         """
 
     async def update_in_place(
@@ -266,10 +265,10 @@ class Rule(Settings, ABC):
         """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
 
         Args:
-            grads: One gradient per parameter, each a batch ``[count, rows, ...]`` of equal length. They are only read.
-            keeps_state: Whether ``state`` must also stay unchanged until the pending step is applied.
+            grads: Each parameter's read-only gradient shard, ``[k, rows, ...]``; all hold k tensors, e.g. k experts.
+            keeps_state: Whether ``state`` must also stay unchanged until the returned object's ``apply`` is called.
             guess: Takes a condition tensor and its usual value, and returns the branch to take without synchronizing
-                with the device. After a wrong guess, the caller calls ``correct`` on the pending step.
+                with the device. After a wrong guess, the caller calls ``correct`` on the returned object.
         """
         raise TypeError(f"{self.name} has no in-place step")
 
@@ -329,7 +328,7 @@ class Rule(Settings, ABC):
     async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> Any:
         """Return the optimizer ``state`` with ``transform`` applied to each moment that is shaped like the weights.
 
-        ``transform`` receives the moment, its order (1 or 2) and True, which says that it holds only this rank's rows.
+        It is called as ``transform(moment, order, is_sharded)``, with order 1 or 2 for a first or second moment.
         """
         turned = self.orient(stack).turned
         new = {}
@@ -352,7 +351,7 @@ class Rule(Settings, ABC):
     # -- resuming on another mesh -------------------------------------------------------------------------------------
 
     def orient(self, stack: Stack) -> Stack:
-        """Return ``stack``, which describes a batch of matrices, transposed if the optimizer works on transposes."""
+        """Return ``stack``, the metadata of a batch of weight matrices, transposed if the optimizer transposes them."""
         return stack
 
     def describe_state(self) -> dict[str, StateLayout]:

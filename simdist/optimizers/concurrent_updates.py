@@ -17,10 +17,10 @@ async def update_together(
     worker: Worker,
     at_once: int | None = None,
 ) -> list[Any]:
-    """Run the optimizer coroutines ``updates``, one per parameter group, concurrently and return their results.
+    """Run ``updates``, one optimizer step per parameter group in ``assignments``, concurrently; return the results.
 
-    ``at_once`` limits how many run at a time. Without a limit, groups that issue different collectives, because only
-    some have padding to skip, wait for each other at collectives between replicas so that the latencies overlap.
+    ``at_once`` limits how many run at a time. Groups may issue different collectives if only some are zero-padded. With
+    no limit, they then wait for each other at each collective between replicas, so that the latencies still overlap.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

@@ -49,7 +49,7 @@ async def prepare_updates(
 ) -> list[Any]:
     """Run the optimizers' work that spans all parameters or needs the loss, such as a global gradient norm.
 
-    Returns the optimizer state with which to update each parameter group in ``assignments``.
+    The sequences have one item per parameter group in ``assignments``. Returns the optimizer state to update each with.
     """
     prepared = list(states)
     for rule in dict.fromkeys(a.rule for a in assignments if a.rule.couples_stacks or a.rule.needs_closure):
@@ -86,14 +86,12 @@ async def apply_update(
 ) -> tuple[Tensor, Any]:
     """Take an optimizer step on the parameter group ``a``, and record its elementwise cost as one fused kernel.
 
-    The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
-    Dummy matrices that only pad the batch are excluded. The optimizer itself records any compute beyond its per-element
-    FLOPs (:attr:`Rule.operations`). Returns the new parameters and state. With a ``donation`` (permission to update in
-    place), ``x``, ``grad`` and ``state`` may be overwritten.
+    ``x`` is the group's stacked parameter shards. Returns the new ``x`` and state. With a ``donation`` (permission to
+    update in place), ``x``, ``grad`` and ``state`` may be overwritten. Otherwise, modifying them or using torch's
+    global RNG raises ProgramError (see :func:`simdist.program.purity_checks.check_purity`).
 
-    Raises:
-        ProgramError: if the update modifies its inputs or uses torch's global RNG (see
-            :func:`simdist.program.purity_checks.check_purity`).
+    The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
+    Padding is excluded. The optimizer records any compute beyond its per-element FLOPs (:attr:`Rule.operations`).
     """
     if stays_in_replica(a.rule, a.placement):
         worker = worker.within("shards")

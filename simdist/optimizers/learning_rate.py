@@ -70,7 +70,7 @@ class LearningRate(Settings):
         return ratio if self.scaling == "linear" else math.sqrt(ratio)
 
     def at_batch_size(self, step: int, steps: int, lr: float, batch_size: int) -> float:
-        """Return the learning rate at ``step`` (0 to ``steps`` - 1) with ``batch_size`` examples per step.
+        """Return the learning rate at ``step`` (0 to ``steps`` - 1) for a base rate ``lr`` scaled to ``batch_size``.
 
         Examples:
             >>> rates = LearningRate(warmup=3, warmup_from="unscaled", scaling="linear", reference_batch=8)

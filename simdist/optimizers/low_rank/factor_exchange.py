@@ -1,7 +1,8 @@
 """Compressed (e.g. int4) averaging of Dion's low-rank factors P and W over replicas, with error feedback.
 
 Replica i has its own M_i, the gradient plus the error-feedback residual R_i. U is the orthonormalized mean of the
-replicas' P, and ``W_i = M_i U`` (see :mod:`simdist.optimizers.low_rank.power_iteration`).
+replicas' ``P_i = M_i^T V``, for the previous step's rank-r basis V, and ``W_i = M_i U``. ``keep`` and ``clear`` are the
+scalar coefficients of error feedback (see :mod:`simdist.optimizers.low_rank.power_iteration`).
 
 - A compression error in P only tilts the subspace: all replicas get the same U, and what it misses stays in R_i.
 - A compression error in W would be lost. Replica i therefore subtracts its own decoded contribution S_i, ``R_i <- keep
@@ -11,8 +12,8 @@ replicas' P, and ``W_i = M_i U`` (see :mod:`simdist.optimizers.low_rank.power_it
 A separate residual for W would count the error twice. Subtracting the decoded mean of W, as under ``wire.factors``,
 would let the replicas' residuals drift apart, so that the compression error grows throughout training.
 
-With F shards, the owner of an m x n matrix sends the ``n r`` elements of P, or each shard sends ``ceil(n r / F)`` of
-them if the matrices do not divide evenly. Each shard also sends its ``ceil(m / F) r`` elements of W.
+Of the F shards of an m x n matrix, the one that orthonormalizes P sends its ``n r`` elements, or each shard sends
+``ceil(n r / F)`` if the matrices do not divide evenly. Each shard also sends its ``ceil(m / F) r`` elements of W.
 """
 
 from __future__ import annotations
@@ -115,7 +116,10 @@ class FactorExchange:
         return self.settings.has_own_exchange
 
     async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
-        """Average ``factor``, named ``P`` or ``W``, over replicas; return the mean and this replica's decoded term."""
+        """Return the replicas' mean of a Dion low-rank ``factor``, and this replica's ``factor`` after lossy encoding.
+
+        ``part`` is ``P`` for the left factor before orthonormalization, or ``W`` for the right factor.
+        """
         label = self.worker.mesh.workers.label
         named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
         channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
@@ -124,14 +128,14 @@ class FactorExchange:
     async def average_right(self, w: Tensor) -> tuple[Tensor, Tensor]:
         """Average the right factor ``w`` of a low-rank update over replicas, sending it encoded.
 
-        Returns the mean, and the version of this replica's ``w`` that error feedback treats as sent.
+        Returns the mean, and this replica's ``w`` after lossy encoding (or unchanged, if ``factor_feedback`` is off).
         """
         results = await self.send("W", w.narrow(-3, 0, count_sent_matrices(self.stack, self.worker)))
         mean, sent = (self.clear_padding("W", pad_batch(x, -3, self.stack.count)) for x in results)
         return mean, sent if self.settings.factor_feedback else w
 
     def clear_padding(self, part: str, factor: Tensor) -> Tensor:
-        """Return ``factor`` (``part`` is ``P`` or ``W``) with its padding reset to zero after lossy compression."""
+        """Zero the padding of a decoded low-rank ``factor``; ``part`` is ``P`` (left factor) or ``W`` (right)."""
         if factor.is_meta:
             return factor
         return torch.where(

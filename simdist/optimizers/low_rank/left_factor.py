@@ -63,7 +63,10 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
 def left_factor_cost(
     n: int, r: int, name: LeftFactorName, step: int, warmup: int, matrices: float = 1
 ) -> tuple[Cost, ...]:
-    """Return the FLOPs and memory traffic, per operation, of QR method ``name`` on ``matrices`` n x r matrices."""
+    """Return the FLOPs and memory traffic, per operation, of QR method ``name`` on ``matrices`` n x r matrices.
+
+    The method ``cqr`` (Cholesky QR) runs as ``rcqr`` (randomized Cholesky QR) while the optimizer ``step < warmup``.
+    """
     if name == "householder" or n <= r:
         return (householder_qr_cost(n, r, matrices),)
     cholesky_pass = cholesky_qr_cost(n, r, matrices)
@@ -88,11 +91,10 @@ async def compute_left_factor(
 ) -> Tensor:
     """Return a low-rank update's left factor ``U = orth(P)``, ``[..., matrices, n, r]``, for ``P = M^T state.basis``.
 
-    Args:
-        m: this worker's rows of M, the gradient plus error feedback, ``[..., matrices, rows, n]``.
-        compressed: whether each replica has its own M, so that P must be averaged over replicas.
-        exchange: averages P over replicas with a codec. Every replica then computes the QR itself, because U would not
-            be orthonormal after lossy encoding.
+    ``m`` is this worker's rows of M, the gradient plus error feedback, ``[..., matrices, rows, n]``. ``method`` is the
+    QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. With ``compressed``, each replica has its
+    own M, so P is averaged over replicas. ``exchange``, if given, does that with a lossy encoding. Every replica then
+    computes the QR itself, because an encoded U would not be orthonormal.
     """
     step = int(state.step)
 
@@ -131,7 +133,10 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """The operands of ``m^T @ basis`` on this rank's rows, to multiply later. Only ``filled`` matrices are nonzero."""
+    """This rank's term of Dion's batched matmul ``m^T @ basis``, which is summed over ranks, to be computed later.
+
+    ``m`` is this rank's rows of the momentum matrices. Those after the first ``filled`` are zero padding.
+    """
 
     worker: Worker
     filled: int
@@ -142,7 +147,7 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return ``arrange(m^T @ basis)`` as a lazy input of a collective, which saves memory by computing it late."""
+        """Return ``arrange`` of this matmul's result as a collective's input, evaluated lazily to save memory."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -186,9 +191,9 @@ async def _reduce_to_shards(
 async def _average_among_replicas(
     term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
 ) -> Tensor:
-    """Average the first ``count`` matrices of ``term`` over unsharded replicas, and return them orthonormalized.
+    """Average the first ``count`` results of the batched matmul ``term`` over DDP replicas; orthonormalize each mean.
 
-    As many matrices as possible are divided evenly among the replicas. Every replica orthonormalizes the rest.
+    Each replica calls ``orthonormalize_owned`` on an equal share of the matrices, and on all that are left over.
     """
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size

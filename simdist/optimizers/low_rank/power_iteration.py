@@ -90,7 +90,7 @@ class LowRankState(NamedTuple):
 
     Attributes:
         buffer: error-feedback residual R, this worker's rows, ``[matrices, rows, cols]``.
-        basis: warm-start basis V, this worker's rows, ``[matrices, rows, rank]``.
+        basis: the basis V that starts the next power iteration, this worker's rows, ``[matrices, rows, rank]``.
         step: number of steps taken (a float64 scalar).
     """
 
@@ -256,7 +256,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return min(self.multiple(stack.mesh), math.ceil(len(stack.names) / _MIN_BATCHES))
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
-        """Return whether replicas all-reduce this matrix's low-rank factors, as they do if its gradient is larger."""
+        """Return whether replicas all-reduce a matrix's low-rank factors instead of its larger gradient."""
         m, n = shape
         smaller = (m + n) * self.low_rank(shape) < m * n
         by_factors = not isinstance(RIGHT_FACTORS[self.plan().right.right_factor], ExactFactorMethod)
@@ -308,11 +308,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return converted
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
-        """Return ``state`` with the new error-feedback residual.
+        """Return ``state``, the optimizer state from before the step, with the new error-feedback residual.
 
-        The residual is ``keep * seen.gathered - clear * seen.captured``: the gradient plus the old residual, less its
-        low-rank approximation, with the coefficients from :meth:`plan`. ``state`` is the state from before the step.
-        Overrides may communicate.
+        That is the gradient plus the old residual (``seen.gathered``) minus its low-rank approximation
+        (``seen.captured``), each scaled by its error-feedback coefficient from :meth:`plan`. Overrides may communicate.
         """
         terms = seen.gathered, seen.captured
         return state._replace(buffer=skip_padding(self.plan().compute_residual, len(stack.names), terms))
@@ -447,7 +446,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def _descend_along(
         self, stack: Stack, lr: float, in_place: bool, x: Tensor, v: Tensor, u: Tensor, size: float | Tensor
     ) -> Tensor:
-        """Return the weights after decay and a low-rank update, ``(1 - lr wd) x - size v u^T``, optionally in place."""
+        """Return the weights ``x`` after weight decay at learning rate ``lr``, minus the update ``size * v @ u^T``."""
         if in_place:
             return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
         return self.decayed(stack, x, lr) - size * (v @ u.mT)
@@ -464,11 +463,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return state
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
-        """Return the dtype in which matmuls are timed: bfloat16 if the optimizer state is, else that of ``x``."""
+        """Return the matmul dtype that the timing model assumes: bfloat16 for bfloat16 state, else ``x.dtype``."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
     def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
-        """Return the FLOPs and memory traffic of one batched ``[rows, n] @ [n, r]`` matmul on this worker's shards."""
+        """Return the FLOPs and memory traffic of multiplying each matrix shard in ``stack`` by a low-rank factor."""
         return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
 
     def _should_average_buffers(self, stack: Stack, step: int) -> bool:
@@ -481,7 +480,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         """Approximate M (``accumulated``, the gradient plus error feedback) as ``W U^T`` by one power iteration.
 
         Returns the orthonormal U, ``[..., matrices, n, r]``; ``W = M U``, ``[..., matrices, rows, r]``; this replica's
-        W for error feedback if factors are encoded, or else None; and the normalized W that the update uses.
+        W for error feedback if factors are encoded, or else None; and the normalized W that the update uses. ``guess``,
+        if given, predicts data-dependent branches to avoid a device synchronization.
         """
         low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)

@@ -130,9 +130,8 @@ class RightFactorSettings(Settings):
 class FactorContext:
     """The arguments shared by all methods that normalize the right factor of a Dion update.
 
-    Attributes:
-        choice, place: the settings of the method, and the shape and sharding of the matrices.
-        guess: predicts a branch on a tensor's value, to avoid a device synchronization where a wrong guess is harmless.
+    ``choice`` has the method's settings, and ``place`` the shape and sharding of the matrices. ``guess``, if not None,
+    predicts a branch on a tensor's value, to avoid a device synchronization where a wrong guess is harmless.
     """
 
     choice: RightFactorSettings
@@ -159,7 +158,8 @@ class RightFactorMethod:
 class ExactFactorMethod:
     """A method, such as SVD, that computes both factors of a low-rank update from the momentum, and its cost.
 
-    As in :class:`RightFactorMethod`, except that ``apply`` takes the momentum and returns (left, right factor).
+    ``apply`` maps (momentum, previous basis, context) to the left and right factors. ``cost`` maps (rows per shard, low
+    rank, context) to one worker's FLOPs and memory traffic. ``reads`` names the settings that the method uses.
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[tuple[Tensor, FactorResult]]]
@@ -168,7 +168,7 @@ class ExactFactorMethod:
 
 
 def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
-    """Return the function f with which ``W = Q R`` is normalized to ``Q @ f(R)``, e.g. its polar factor; None for Q."""
+    """Return f such that ``Q @ f(R)`` is the configured normalization (e.g. polar) of ``Q R``; None if it is just Q."""
     choice = context.choice
     if choice.right_factor == "polar":
         return polar_from_r
@@ -226,7 +226,10 @@ def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]
 
 
 async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Scale each column of ``w`` by 1 / (its norm + 1e-8), as in Dion. The columns are not orthogonalized."""
+    """Scale each column of ``w`` by 1 / (its norm + 1e-8), as in Dion. The columns are not orthogonalized.
+
+    The result is also the next power iteration's basis, unless ``w`` is zero or not finite: then the old ``v`` stays.
+    """
     shards = context.place.shards
     local = to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
     squares = await shards.sum(local, part="norms", wire="statistics")
@@ -240,7 +243,10 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 
 
 async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Orthonormalize each block of consecutive columns of ``w`` separately; a narrower last block is zero-padded."""
+    """Orthonormalize each block of consecutive columns of ``w`` separately; a narrower last block is zero-padded.
+
+    The result is also the next power iteration's basis; dropped (dependent) columns keep those of the old basis ``v``.
+    """
     choice = context.choice
     low_rank = w.shape[-1]
     assert choice.block is not None
@@ -264,7 +270,7 @@ async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResul
 
 
 async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """All-gather ``w`` and compute its Householder QR without correcting the column signs.
+    """All-gather ``w`` and return its Householder Q without sign correction; a zero ``w`` keeps the old basis ``v``.
 
     About half of the columns are then ascent directions. This exists only to reproduce that published failure.
     """
@@ -274,9 +280,10 @@ async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
 async def _householder(
     w: Tensor, v: Tensor, context: FactorContext, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
 ) -> FactorResult:
-    """All-gather the row-sharded ``w`` and return its rows of Householder's Q, and the next basis (``v`` if w is 0).
+    """All-gather the row-sharded low-rank factor ``w`` and return this rank's rows of Q from its Householder QR.
 
-    ``split`` cuts a matrix into blocks of columns that are factorized separately, and ``join`` puts them together.
+    Q is also the next power iteration's basis, except that a zero ``w`` keeps the old basis ``v``. ``split`` cuts a
+    matrix into blocks of columns that are factorized separately, and ``join`` puts them together.
     """
     layout = context.place
     whole = await layout.shards.all_gather(w, dim=-2, part="W")
