@@ -327,7 +327,7 @@ class UnequalCollective:
 
 
 class LocalGroups:
-    """The process groups of the global ranks ``local`` that this OS process simulates; starts their collectives.
+    """Starts collectives in the process groups that contain any of the ranks ``local`` that this process simulates.
 
     ``blocks`` and ``machines`` give each OS process's global ranks and host, and ``me`` is this process's index.
     """

@@ -116,7 +116,7 @@ def chunk_length(x: Tensor, dim: int, size: int) -> int:
 
 
 def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Give each of ``size`` ranks its own chunk of ``dim``, in a tensor whose dimension ``axis`` indexes the ranks.
+    """Give each of ``size`` ranks its own chunk of the negative ``dim``; dimension ``axis`` indexes the ranks.
 
     For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` or ``[1, n]`` becomes ``[size, n / size]``.
     """

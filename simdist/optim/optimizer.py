@@ -377,8 +377,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, without communication, for ``torch.save`` or ``torch.distributed.checkpoint``.
 
-        With ``replicas``, each replica has its own buffers, as for error feedback. Either save on all ranks, or call
-        :meth:`consolidate_state_dict` on all ranks first.
+        If the optimizer was built with ``replicas``, some buffers, such as error-feedback residuals, differ between
+        replicas. Then either save on all ranks, or call :meth:`consolidate_state_dict` on all ranks first.
         """
         with _allow_version_counters():
             self._refresh()

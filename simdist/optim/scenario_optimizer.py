@@ -146,7 +146,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
 
 
 def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
-    """Split the optimizer's ``param_groups`` in place to apply the per-name weight decays of the config ``job``."""
+    """Split the optimizer's ``param_groups`` in place where ``job`` gives some parameters another weight decay."""
     groups: list[dict[str, Any]] = []
     for group in optimizer.param_groups:
         by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)

@@ -54,7 +54,7 @@ def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Col
 
 
 def check_not_replaced(module: nn.Module, names: Mapping[Tensor, str]) -> None:
-    """Raise InputError if ``module`` has gradients but none of the optimizer's parameters (the keys of ``names``)."""
+    """Raise InputError if ``module`` has gradients but no longer contains any optimized parameter in ``names``."""
     params = list(module.parameters())
     if names and names.keys().isdisjoint(params) and any(param.grad is not None for param in params):
         raise InputError(

@@ -99,10 +99,10 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return mmap-backed zeros for stacking one shard per parameter of this group, each shaped like ``like``.
+        """Return mmap-backed zeros ``[*workers, parameters, *shard]``, given one shard ``like`` ``[*workers, *shard]``.
 
-        Pages take memory only once written. Returns None unless the shards are CPU tensors with leading dimensions over
-        workers, total at least 32 MiB and can be stacked without reshaping.
+        Pages take memory only once written. Returns None if ``like`` is no CPU tensor or has no worker dimensions, if
+        this group's shards total under 32 MiB, or if the optimizer needs them in another shape.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None

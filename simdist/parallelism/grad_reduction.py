@@ -88,7 +88,7 @@ class Reduction:
     accumulated: Values = field(default_factory=dict)
 
     def compressed(self, axis: str, piece: Piece) -> bool:
-        """Return whether the gradient of the parameter ``piece`` is compressed or robustly aggregated on ``axis``."""
+        """Return whether a compressor or aggregator replaces the mean of a parameter's gradient on a mesh axis."""
         method = self.chosen.select_for_parameter(axis, piece.name, piece.role)
         mesh = piece.placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):

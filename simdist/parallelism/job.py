@@ -77,7 +77,7 @@ class BatchCosts:
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))
 
     def measure(self, micro: MicroBatch) -> CostScales:
-        """Return a micro-batch's (forward, backward) FLOPs as multiples of the nominal ones, by FSDP unit name."""
+        """Return, by FSDP unit name, this micro-batch's (forward, backward) FLOPs over the unit's stored estimates."""
         return {} if self._task.scale_costs is None or micro.data is None else self._task.scale_costs(micro.data)
 
     def _find_slowest(self, workers: int, step: int, data_shard: int | None) -> list[CostScales]:

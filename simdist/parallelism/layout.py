@@ -238,7 +238,7 @@ class Layout:
         return stacks
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Split ``stacked``, one ``[..., parameters, rows, ...]`` per same-shape group, into local shards by name."""
+        """Return the local shards by name, given the stacked shards of each parameter group in ``self.assignments``."""
         local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
             local |= assignment.parted(x)

@@ -197,7 +197,7 @@ async def compute_backward(
 ) -> None:
     """Simulate the compute time of ``segment``, a part of an FSDP unit's backward, with matmuls in dtype ``format``.
 
-    Except in the root unit, activation ``checkpointing`` adds recomputation and ``float8`` times matmuls in float8.
+    Activation ``checkpointing`` adds recomputation, and ``float8`` overrides ``format``. The root unit ignores both.
     """
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * _itemsize(format)

@@ -93,7 +93,7 @@ class StepTiming:
         return count_collectives(self.graph.tasks)
 
     def find_group_times(self, place: StepPosition, axis: str) -> list[Interval]:
-        """Return the (start, end) seconds of a collective in each process group of ``axis``, whose payloads differ.
+        """Return each process group's (start, end) seconds in the step, for a collective whose size varies by group.
 
         ``place`` is (i, j) for the j-th operation in the step's i-th set of concurrent operations.
         """

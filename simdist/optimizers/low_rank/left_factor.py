@@ -193,7 +193,7 @@ async def _average_among_replicas(
 ) -> Tensor:
     """Average the first ``count`` results of the batched matmul ``term`` over DDP replicas; orthonormalize each mean.
 
-    Each replica calls ``orthonormalize_owned`` on an equal share of the matrices, and on all that are left over.
+    Each replica calls ``orthonormalize_owned`` on its share and on the last ``count % replicas``, and gets all results.
     """
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size

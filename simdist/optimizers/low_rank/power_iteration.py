@@ -28,9 +28,9 @@ N replicas, b bytes per factor element and ring(k) = (k-1)/k, are:
   ``ring(N) n r b``. Replace n with the length of U's side; for Dion that is max(m, n).
 
 Replicas that exchange factors each keep their own residual. The mean of the residuals is exact, but their deviations
-from it never decay unless ``average_buffers_every`` or ``cleared`` is set. The right factor ``exact_svd`` works
-directly on M: it has no P, and its replicas exchange gradients. See :mod:`~simdist.optimizers.low_rank.factor_exchange`
-for factors that are sent with a codec.
+from it never decay unless the option ``average_buffers_every`` or ``cleared`` is set. ``right_factor="exact_svd"``
+decomposes M directly: it has no P, and its replicas exchange gradients. See
+:mod:`~simdist.optimizers.low_rank.factor_exchange` for factors that are sent with a codec.
 """
 
 from __future__ import annotations

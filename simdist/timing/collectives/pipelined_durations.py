@@ -85,7 +85,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return this collective's seconds per byte on ``network``, which may differ only in its link bandwidths."""
+        """Return this object recomputed for ``network``, which has the same routes but may have other bandwidths."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -124,7 +124,7 @@ class StreamLoads:
         return [routes[index] for index in kind.tolist()]
 
     def seconds(self, stream: Stream) -> Floats:
-        """Return the seconds of the pipelined collective ``stream`` per process group, if no other group is active."""
+        """Return each process group's seconds on an idle network for the collective whose bytes ``stream`` gives."""
         return self._durations(stream, windows=not stream.as_known)
 
     def _tails(self, stream: Stream) -> Floats:

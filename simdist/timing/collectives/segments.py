@@ -46,7 +46,7 @@ class _PendingCounts:
         self._oldest = 0
 
     def __len__(self) -> int:
-        """Return the number of segments (batches of messages) from the oldest incomplete one to the newest."""
+        """Return the number of batches of messages from the oldest that has an unfinished message to the last added."""
         return len(self._open)
 
     def add(self, messages: int) -> int:

@@ -77,8 +77,8 @@ class ComputeModel:
         """Return the duration of one operation on a worker with relative speed 1, in seconds.
 
         This is the maximum of arithmetic, memory and kernel launch time (Williams, Waterman & Patterson 2009,
-        Roofline); a launch overlaps with the running kernel. Measured encoding and decoding times take precedence, and
-        so does the per-operator time model (``operators``) for a forward or backward pass.
+        Roofline); a launch overlaps with the running kernel. Measured times of compression codecs take precedence, and
+        so does the finer model ``self.operators`` for a forward or backward pass.
         """
         if op.operators is not None and self.operators is not None:
             return self.pass_scale * self.operators.estimate_seconds(op)

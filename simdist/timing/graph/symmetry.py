@@ -150,9 +150,9 @@ class StepSymmetry:
         return cached
 
     def reduce_rounds(self, axis: str, number: int, rounds: Rounds) -> Rounds:
-        """Keep one message of each class with identical timing in the rounds of process group ``number``.
+        """Keep one of each class of identically timed messages in the rounds of the ``number``-th group of ``axis``.
 
-        Each message becomes (class, class, bytes): the class index stands in for both source and target.
+        In each (source, target, bytes), the class's index replaces both ranks, which is what :meth:`route` expects.
         """
         return tuple((self._reduce_round(axis, number, transfers), repeat) for transfers, repeat in rounds)
 
@@ -166,9 +166,9 @@ class StepSymmetry:
         return tuple((index, index, size) for index, size in sizes.items())
 
     def route(self, source: int, target: int) -> Route:
-        """Return the route for a class of equivalent messages, whose index is both ``source`` and ``target``.
+        """Return the route that stands for a class of messages with identical timing.
 
-        A link is listed once per message of the class that crosses it.
+        Both arguments must be the class's index. A link is listed once per message of the class that crosses it.
         """
         assert source == target
         return self._routes[target]

@@ -71,7 +71,7 @@ def build_stages(waves: Sequence[Items], find_bucket: Callable[[str], int]) -> d
 def _assign_buckets(scope: Scope, buckets: dict[int, int], find_bucket: Callable[[str], int]) -> Counter[int]:
     """Return how many of an operation's parameters (``scope``) each gradient bucket handles.
 
-    ``buckets`` maps parameters to buckets, by default ``find_bucket(FSDP unit)``, and is updated in place.
+    ``buckets`` maps parameters to buckets, and is updated. A missing parameter gets ``find_bucket`` of its FSDP unit.
     """
     ready = sorted(
         (buckets[parameter] if parameter in buckets else find_bucket(unit), parameter)
