@@ -177,6 +177,7 @@ class StepRecord(NamedTuple):
         trains: False for work that continues the previous step, such as what a script does after its last.
         owner: The rank whose ``structure`` this is, if not ``rank``.
         caveats: Parts of ``waves``, which like those apply to later records with this ``structure``.
+        is_cleanup: Whether ``max_steps`` has ended the script already, so that this is the work of its exit handlers.
     """
 
     rank: int
@@ -186,6 +187,7 @@ class StepRecord(NamedTuple):
     trains: bool = True
     owner: int | None = None
     caveats: tuple[Caveat, ...] = ()
+    is_cleanup: bool = False
 
 
 class DeviceMemory(NamedTuple):

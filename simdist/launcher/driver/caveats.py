@@ -75,12 +75,13 @@ def omits_most_bytes(summary: Mapping[str, Any]) -> bool:
     return bool(summary.get("background_bytes", 0) > max(counted, _MAX_BACKGROUND_BYTES * summary["steps"]))
 
 
-def review_first_step(summary: Mapping[str, Any], first_seconds: float) -> list[str]:
-    """Return a note if step 1, whose computation takes ``first_seconds``, does much work that the means leave out."""
+def review_first_step(summary: Mapping[str, Any], seconds: Sequence[float]) -> list[str]:
+    """Return a note if step 1 does much work that the means leave out, given the compute ``seconds`` of each step."""
     steady = summary["steady_means"]["compute_seconds_per_step"]
-    if summary["steady_steps"]["first"] == 1 or not 0 < _MAX_SETUP_RATIO * steady < first_seconds:
+    steps = SteadySteps(**summary["steady_steps"])
+    if not 0 < _MAX_SETUP_RATIO * max(seconds[steps.first - 1 : steps.last]) < seconds[0]:
         return []
-    fact = f"step 1 computes {first_seconds / steady:,.0f} times as long as the later steps, and is left out"
+    fact = f"step 1 computes {seconds[0] / steady:,.0f} times as long as the later steps, and is left out"
     return [f"{fact} of the step time. If that work recurs, as the SVDs of GaLore do, run several of its periods"]
 
 

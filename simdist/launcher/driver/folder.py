@@ -115,7 +115,7 @@ class LaunchFolder:
         if summary["status"] == "done" and (note := summary.get("steady_steps", {}).get("note")):
             summary["notes"] = [*summary["notes"], note]
         if summary["status"] == "done" and rows:
-            summary["notes"] = [*summary["notes"], *review_first_step(summary, rows[0]["compute_seconds"])]
+            summary["notes"] = [*summary["notes"], *review_first_step(summary, [x["compute_seconds"] for x in rows])]
         counts = len(rows), len(rows) - count_warmup_steps(rows)
         was_cut = summary["status"] == "done" and settings.launch.max_steps in counts
         if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:

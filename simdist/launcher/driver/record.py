@@ -51,6 +51,8 @@ class LaunchRecord:
         self._structures: dict[tuple[int, int], list[int]] = {}
         #: Each rank's latest step. It is held back, because operations after the last step are added to it.
         self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
+        #: If that step ends with a cleanup, the kinds of the cleanup's communication, and the step without it.
+        self._cleanups: dict[int, tuple[tuple[type, ...], list[int]]] = {}
         self._sent = 0
         self.caveats: list[list[tuple[Caveat, ...]]] = [[] for _ in range(workers)]
         self._structure_caveats: dict[tuple[int, int], tuple[Caveat, ...]] = {}
@@ -71,10 +73,14 @@ class LaunchRecord:
         metrics = record.metrics
         if not record.trains and rank in self._latest:
             earlier, earlier_metrics = self._latest.pop(rank)
+            kinds = tuple(type(op) for *ops, _ in self._look_up(waves) for op in ops if not isinstance(op, ComputeOp))
+            if record.is_cleanup and kinds:
+                self._cleanups[rank] = kinds, earlier
             waves = [*earlier, *self._intern(join_streams(self._look_up(earlier), self._look_up(waves)))]
             metrics = metrics | earlier_metrics
             self.caveats[rank][-1] += self._structure_caveats[key]
         else:
+            self._cleanups.pop(rank, None)
             self.caveats[rank].append(self._structure_caveats[key])
         self._commit(rank)
         self._latest[rank] = waves, metrics
@@ -86,6 +92,9 @@ class LaunchRecord:
         Raises:
             DeadlockError: If the ranks would wait for each other on the simulated network.
         """
+        # A cleanup would pass for a periodic synchronization. Unless all ranks share it, another's step may need it.
+        if len(self._cleanups) == len(self.step_counts) and len({kinds for kinds, _ in self._cleanups.values()}) == 1:
+            self._latest = {rank: (self._cleanups[rank][1], metrics) for rank, (_, metrics) in self._latest.items()}
         for rank in list(self._latest):
             with nullcontext() if complete else suppress(InputError):
                 self._commit(rank)

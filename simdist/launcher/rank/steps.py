@@ -139,7 +139,7 @@ class StepTracker:
             if self.has_updated and (stands_for := self._warmup.end_step()):
                 metrics[WARMUP_COLUMN] = float(stands_for)
             record = StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated)
-            context.hub.send(record._replace(caveats=context.meter.end_step(is_new)))
+            context.hub.send(record._replace(caveats=context.meter.end_step(is_new), is_cleanup=self._stopped))
         if self.has_updated and self.steps:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
         self._metrics.clear()

@@ -1,4 +1,4 @@
-"""Looks up a CUDA binding, and multiplies matrices of ``SIZE`` rows in its first step only. Usage: ``SIZE``."""
+"""Looks up a CUDA binding, and multiplies matrices of ``SIZE`` rows every ``PERIOD`` steps. Usage: ``SIZE PERIOD``."""
 
 import sys
 
@@ -17,8 +17,8 @@ assert not hasattr(torch._C, "_no_such_binding")
 
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for step in range(5):
+for step in range(12):
     model(torch.ones(8)).sum().backward()
-    if step == 0:
+    if step % int(sys.argv[2]) == 0:
         torch.ones(int(sys.argv[1]), 1024) @ torch.ones(1024, 1024)
     optimizer.step()
