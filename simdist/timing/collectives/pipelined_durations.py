@@ -22,6 +22,7 @@ from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.timing.collectives.route_sets import Index
+from simdist.timing.graph.symmetry import assign_colors
 
 
 def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
@@ -102,10 +103,7 @@ class StreamLoads:
     def _group_classes(self) -> tuple[Index, Index]:
         """Process groups classified by equal timing, as (each class's first group index, each group's class index)."""
         rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
-        firsts: dict[bytes, int] = {}
-        first, kind = np.unique(
-            [firsts.setdefault(row.tobytes(), group) for group, row in enumerate(rows)], return_inverse=True
-        )
+        _, first, kind = np.unique(assign_colors([*map(bytes, rows)]), return_index=True, return_inverse=True)
         return first, kind
 
     def concurrent_seconds(self, stream: Stream) -> Floats:

@@ -18,6 +18,7 @@ from simdist.timing.collectives.route_cache import RouteCache
 from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases, simulate_uncontended
 from simdist.timing.event.types import LazyAxisTable, MeshGroups
+from simdist.timing.graph.symmetry import assign_colors
 from simdist.timing.graph.tasks import GraphTask
 
 
@@ -151,15 +152,10 @@ def _list_shapes(network: Network, groups: MeshGroups, axis: str) -> tuple[Group
 
 
 def _shape(network: Network, group: Sequence[int]) -> GroupShape:
-    islands, servers = (
-        _renumber([labels[worker] for worker in group]) for labels in (network.islands, network.servers)
-    )
+    def renumber(labels: Sequence[object]) -> tuple[int, ...]:  # from 0, so that groups with one layout are equal
+        return tuple(assign_colors([labels[worker] for worker in group]).tolist())
+
+    servers = renumber(network.servers)
     if len(set(servers)) == len(group):  # every rank has its own server and NIC, so their indices are irrelevant
-        return GroupShape(len(group), islands)
-    return GroupShape(len(group), islands, servers, _renumber([network.cards[worker] for worker in group]))
-
-
-def _renumber(islands: Sequence[object]) -> tuple[int, ...]:
-    """Renumber the ranks' site, server or NIC labels from 0 by first appearance, so that equal layouts match."""
-    numbers: dict[object, int] = {}
-    return tuple(numbers.setdefault(island, len(numbers)) for island in islands)
+        return GroupShape(len(group), renumber(network.islands))
+    return GroupShape(len(group), renumber(network.islands), servers, renumber(network.cards))

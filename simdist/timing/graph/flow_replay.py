@@ -184,9 +184,8 @@ def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -
     op = task.collective
     assert op is not None
     plan = planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)[index]
-    return plan, build_timed_rounds(
-        plan, op.op, task.payload_bytes, len(planner.groups.by_axis[op.axis][index]), op.root
-    )
+    members = len(planner.groups.by_axis[op.axis][index])
+    return plan, build_timed_rounds(plan, op.op, task.payload_bytes, members, op.root)
 
 
 def find_symmetry(

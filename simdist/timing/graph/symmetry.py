@@ -245,7 +245,7 @@ def find_first_of_color(colors: Colors) -> Index:
 
 
 def assign_colors(values: Sequence[object]) -> Colors:
-    """Return class labels that are equal where ``values`` are."""
+    """Return class labels that are equal where ``values`` are, numbered from 0 in order of first appearance."""
     numbers: dict[object, int] = {}
     return np.array([numbers.setdefault(value, len(numbers)) for value in values], dtype=np.uint64)
 

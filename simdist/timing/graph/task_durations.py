@@ -63,10 +63,7 @@ class TimedGraph:
 
 def build_graph(step: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
     """Return the task graph that the policy ``overlap`` builds for ``step``, using ``known`` as its cache."""
-    graph = known.get(step)
-    if graph is None:
-        graph = known[step] = overlap.graph(step)
-    return graph
+    return known.get(step) or known.setdefault(step, overlap.graph(step))
 
 
 def build_timed_graph(
