@@ -79,7 +79,7 @@ def review_first_step(summary: Mapping[str, Any], seconds: Sequence[float]) -> l
     """Return a note if step 1 does much work that the means leave out, given the compute ``seconds`` of each step."""
     steady = summary["steady_means"]["compute_seconds_per_step"]
     steps = SteadySteps(**summary["steady_steps"])
-    if not 0 < _MAX_SETUP_RATIO * max(seconds[steps.first - 1 : steps.last]) < seconds[0]:
+    if not 0 < _MAX_SETUP_RATIO * max(seconds[steps.first - 1 : steps.last], default=0.0) < seconds[0]:
         return []
     fact = f"step 1 computes {seconds[0] / steady:,.0f} times as long as the later steps, and is left out"
     return [f"{fact} of the step time. If that work recurs, as the SVDs of GaLore do, run several of its periods"]

@@ -81,12 +81,12 @@ class TrafficReuse:
         recording: _Recording = []
         self._running = recording
         reads = self._counter.traffic.value_reads
-        first_node = torch.autograd._get_sequence_nr()
+        first_node = torch._C._autograd._get_sequence_nr()
         try:
             with _pop_mode_temporarily() if is_reused else nullcontext():
                 yield
             # Autograd numbers its nodes, which counts the differentiable operators at no cost.
-            self._end_stretch((*self._counter.flops.items(), torch.autograd._get_sequence_nr() - first_node))
+            self._end_stretch((*self._counter.flops.items(), torch._C._autograd._get_sequence_nr() - first_node))
         finally:
             self._running = None
         if recording != earlier:
