@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
+from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, ValidationError
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, TypeAdapter, ValidationError
 
-from simdist.errors import suggest
+from simdist.errors import InputError, suggest
 from simdist.validation_messages import SettingsError
 
 T = TypeVar("T")
@@ -78,6 +79,22 @@ class Settings(BaseModel):
     def as_text(self) -> str | None:
         """Return a one-string form of these settings to save in YAML, or None (default) to save them as a mapping."""
         return None
+
+
+def validate_stored_fields(settings: type[Settings], section: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return some fields of a stored scenario's ``section``, each validated by itself, or raise InputError."""
+    validated = {}
+    for key, value in values.items():
+        try:
+            validated[key] = _build_field_validator(settings, key).validate_python(value)
+        except ValidationError as error:
+            raise InputError(f"{section}.{key}: got {value!r} in a stored run. {error.errors()[0]['msg']}") from None
+    return validated
+
+
+@cache
+def _build_field_validator(settings: type[Settings], key: str) -> TypeAdapter[Any]:
+    return TypeAdapter(settings.model_fields[key].rebuild_annotation())
 
 
 def describe_first_error(error: ValidationError, settings: type[Settings]) -> str:

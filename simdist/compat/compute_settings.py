@@ -27,7 +27,7 @@ def normalize_software(section: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``software`` and ``fit`` in one spelling for all sections that time their passes alike."""
     software = None if section.get("device") in _DEVICES_WITHOUT_SOFTWARE else section.get("software")
     fit = section.get("fit", _LATEST_FIT) if _is_fitted(section) else _LATEST_FIT
-    if software in ("fused", "unknown") and fit < _LATEST_FIT:
+    if software in ("fused", "unknown") and fit in (1, 2):
         # ``fused`` was the default. ``unknown`` has kept the constants that it had in the second fit.
         return {"software": "unknown", "fit": 1 if fit == 1 else _LATEST_FIT}
     return {"software": software, "fit": fit}

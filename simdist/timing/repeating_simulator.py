@@ -133,8 +133,7 @@ class RepeatingSimulator(StepSimulator):
 
     def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
         # Sections come first, because most of them are cached.
-        sections = split_at_barriers(graph, merges=True)
-        times = simulate_sections(sections, seconds, lag, partial(self._run, clock=clock))
+        times = simulate_sections(split_at_barriers(graph, merges=True), seconds, lag, partial(self._run, clock=clock))
         return times or self._evaluate_closed_form(graph, seconds, lag, clock)
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:

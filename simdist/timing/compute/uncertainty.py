@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from simdist.compat.compute_settings import normalize_software, upgrade_compute
+from simdist.settings import validate_stored_fields
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
 from simdist.timing.compute.settings import ComputeSettings
 
@@ -82,5 +83,5 @@ def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:
     if stored.get("device") not in (*devices.names(), CUSTOM_GPU):
         return ComputeSettings(software=None)
     keys = ("device", "software", "fit", "scale", "mfu", "uses_mfu", "profile", "peak_flops", "peak_memory")
-    given = upgrade_compute(stored) or stored
-    return ComputeSettings.model_construct(**{"software": None, **{key: given[key] for key in keys if key in given}})
+    given = {"software": None} | {key: x for key, x in (upgrade_compute(stored) or stored).items() if key in keys}
+    return ComputeSettings.model_construct(**validate_stored_fields(ComputeSettings, "compute", given))
