@@ -5,6 +5,7 @@ Usage: ``python -m analysis.findings.token_budgets.figures``
 
 from __future__ import annotations
 
+import argparse
 from pathlib import Path
 
 from analysis.findings.figures import IMAGES
@@ -64,4 +65,5 @@ def main(folder: Path = IMAGES) -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     main()

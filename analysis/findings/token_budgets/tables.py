@@ -7,6 +7,7 @@ Only final losses of finished schedules count. Each seed is interpolated linearl
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Iterator
 from functools import cache
@@ -147,4 +148,5 @@ def build_paragraphs() -> Iterator[str]:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print(*build_paragraphs(), sep="\n\n")
