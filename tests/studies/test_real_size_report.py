@@ -14,7 +14,6 @@ from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import list_fixed_settings
 from simdist.results.figures.real_size import plot_real_size
-from simdist.results.reporting import real_size_report
 from simdist.runs.sites import SiteLayout
 from simdist.studies.real_size import complete_link
 from tests.runs.resumed_runs import call
@@ -124,8 +123,7 @@ def test_methods_have_the_steps_of_the_same_rows_of_a_ranking(study, comparison)
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("few_rows")
-def test_plan_weighs_its_rows_by_given_multipliers(call, monkeypatch):
-    monkeypatch.setattr(real_size_report, "write_real_size_report", lambda _, folder: folder / "report.html")
+def test_plan_weighs_its_rows_by_given_multipliers(call):
     words = ["plan", MODEL, *OPTIONS, "--link=1Gbit/s,30ms", "--tokens=1B", "--json"]
     status, printed, errors = call(*words, "--multiplier=Muon=0.5")
     assert status == 0, errors
