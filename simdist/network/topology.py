@@ -20,8 +20,11 @@ from simdist.registry import Registry, to_absolute_import_path
 from simdist.settings import NonNegativeInt, is_built_in
 from simdist.units import Rate, Seconds
 
-#: With their threads, settings and workers. A plan asks for its network several times.
-_recent_networks = deque[tuple[object, Network]](maxlen=4)
+#: With their threads, settings and workers. Every row of a ranking is replayed on the same few dozen networks.
+_recent_networks = deque[tuple[object, Network]](maxlen=64)
+#: Larger networks keep so many routes alive that only the latest few are kept.
+_MAX_SMALL_WORKERS = 256
+_recent_large_networks = deque[tuple[object, Network]](maxlen=4)
 
 
 class Topology(PlacementSettings, LinkSettings, ABC):
@@ -116,11 +119,12 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         if self.has_own_links or self.trace is not None or not is_built_in(self):
             return self._build_network(workers)
         key = threading.get_ident(), type(self), workers, vars(self)  # networks search for their routes on demand
-        for known, network in tuple(_recent_networks):
+        recent = _recent_networks if workers <= _MAX_SMALL_WORKERS else _recent_large_networks
+        for known, network in tuple(recent):
             if known == key:
                 return network
         network = self._build_network(workers)
-        _recent_networks.append((key, network))
+        recent.append((key, network))
         return network
 
     def _build_network(self, workers: int) -> Network:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import LedgerEntry
-from simdist.timing.collectives.durations import SharedDurations
 from simdist.timing.graph.section_cache import SectionCache
-from simdist.timing.graph.symmetry import StepSymmetry
 from simdist.timing.graph.tasks import StepGraph
 
 
@@ -19,14 +16,10 @@ class SharedResults:
 
     Attributes:
         graphs: the task graph of each step.
-        durations: the latest durations of each collective.
-        symmetries: the classes of workers and messages in recent event simulations.
         link_bytes: by set of links and then by routing key, a transfer and the bytes that it sends over these links.
         sections: the times of the parts of steps, for simulations with shortcuts.
     """
 
     graphs: dict[StepOps, StepGraph] = field(default_factory=dict)
-    durations: SharedDurations = field(default_factory=dict)
-    symmetries: dict[Hashable, StepSymmetry] = field(default_factory=dict)
     link_bytes: dict[frozenset[int], dict[tuple[object, ...], tuple[LedgerEntry, int]]] = field(default_factory=dict)
     sections: SectionCache = field(default_factory=SectionCache)

@@ -185,7 +185,7 @@ class StepSimulator:
         self._overlap = overlap or NoOverlap()
         self._exact = exact
         self.planner = AlgorithmSelector(network, mesh, collectives)
-        self._times = CollectiveTimer(network, self.planner, None if shared is None else shared.durations)
+        self._times = CollectiveTimer(network, self.planner, shared=shared is not None)
         self._shared = shared or SharedResults()
         self._is_shared = shared is not None
         self._contention = ContentionModel(network, self.planner, compute)
@@ -331,16 +331,7 @@ class StepSimulator:
         return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
-        return FlowReplay(
-            graph,
-            self.network,
-            self.planner,
-            seconds,
-            lag,
-            clock,
-            lump=not self._exact,
-            symmetries=self._shared.symmetries,
-        ).run()
+        return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
 
     def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
         self._cached_elements += 2 * timing.begin.size + len(timing.graph.step)

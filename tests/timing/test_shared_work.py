@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from simdist.communication.algorithms.nccl import Nccl
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star, network, topology
 from simdist.network.routing import RouteFinder
@@ -19,9 +20,11 @@ from simdist.timing import step_time
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.pipelined_durations import StreamLoads
 from simdist.timing.compute.scheduler import ScalarScheduler, VectorizedScheduler
+from simdist.timing.graph import flow_replay
 from simdist.timing.graph.class_closed_form import ClassEvaluator
 from simdist.timing.graph.closed_form import ClosedFormEvaluator
 from simdist.timing.graph.flow_replay import FlowReplay
+from simdist.timing.graph.symmetry import StepSymmetry
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.shared_results import SharedResults
@@ -58,6 +61,11 @@ ASYMMETRIC: list[dict[str, Any]] = [{"compute.speeds": {3: 0.5}}, {"mesh.replica
 def describe(timing: StepTiming) -> tuple[object, ...]:
     totals = timing.duration, timing.compute_seconds, timing.hidden_comm_seconds
     return *totals, timing.finish, timing.waves, timing.begin.tolist(), timing.end.tolist()
+
+
+def forget_networks():
+    network._recent_routings.clear()
+    topology._recent_networks.clear()
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[tuple[Any, ...]]:
@@ -145,10 +153,6 @@ SITES = {
     ids=str,
 )
 def test_a_network_after_a_similar_one_gives_the_times_of_the_first(changes, shares_routes, monkeypatch):
-    def forget_networks():
-        network._recent_routings.clear()
-        topology._recent_networks.clear()
-
     first = override(ISLANDS, {"network": SITES, "compute": {"device": "h100"}})
     second = override(first, changes)
     forget_networks()
@@ -161,6 +165,49 @@ def test_a_network_after_a_similar_one_gives_the_times_of_the_first(changes, sha
     assert describe(build_step_simulator(second, shared=SharedResults(shared.graphs)).simulate(STEP)) == expected
     assert (not routed) == shares_routes
     assert bool(searched) == ("network.latency" in changes)
+
+
+CONTENDING: StepOps = (
+    tuple(
+        CollectiveOp(op, axis, "optimizer", "w", "fp32", size)
+        for op, axis, size in [
+            ("all_gather", "replicas", 400_000),
+            ("all_reduce", "replicas", 40_000),
+            ("all_reduce", "workers", 80_000),
+            ("all_reduce", "shards", 8_000_000),
+        ]
+    ),
+)
+
+
+def test_another_rate_between_sites_keeps_algorithms_and_symmetries(monkeypatch):
+    first = override(ISLANDS, {"network": {**SITES, "collectives": "nccl(nvls=false)"}})
+    forget_networks()
+    build_step_simulator(first).simulate(CONTENDING)
+    replays = record_calls(monkeypatch, FlowReplay, "run")
+    choices = record_calls(monkeypatch, Nccl, "choose")
+    searches = record_calls(monkeypatch, flow_replay, "_merge_patterns")
+    reductions = record_calls(monkeypatch, StepSymmetry, "reduce_rounds")
+    build_step_simulator(override(first, {"network.bandwidth": 7e6})).simulate(CONTENDING)
+    assert replays
+    assert choices == searches == reductions == []
+
+
+@pytest.mark.parametrize("collectives", ["nccl", "auto"])
+def test_earlier_networks_change_neither_algorithms_nor_times(collectives):
+    def simulate(changes, forgets):
+        if forgets:
+            forget_networks()
+        simulator = build_step_simulator(override(base, changes), shared=SharedResults())
+        return [(simulator.plans(step), describe(simulator.simulate(step))) for step in (CONTENDING, STEP)]
+
+    base = override(ISLANDS, {"network": {**SITES, "collectives": collectives, "window": 1e9}})
+    keys = ("bandwidth", "site_bandwidth", "server_bandwidth")
+    series = [{f"network.{key}": rate} for key in keys for rate in (1e6, 1e13)]
+    series += [{}, {"mesh.replicas": 4, "mesh.shards": 2}]
+    expected = [simulate(changes, forgets=True) for changes in series]
+    assert len({contending[0] for contending, _ in expected}) > 2
+    assert [simulate(changes, forgets=False) for changes in series] == expected
 
 
 def test_the_closed_form_stops_soon_after_the_first_contention(monkeypatch):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 
-from simdist.communication.algorithms import Plan
 from simdist.network.array_types import Floats
+from simdist.network.bottleneck_links import Mask
+from simdist.network.capacity_cache import CapacityCache
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
 from simdist.timing.collectives.pipelined_durations import build_timed_rounds
@@ -41,22 +41,17 @@ class GroupDurations:
         return cls(seconds, bool((users <= 1).all()), links, np.flatnonzero(users))
 
 
-#: By (axis, op, payload bytes, root), a collective's latest durations, with the algorithms and the capacities of the
-#: used links for which they hold.
-SharedDurations: TypeAlias = "dict[tuple[str, str, int, int], tuple[GroupDurations, dict[Plan, list[int]], bytes]]"
-
-
 class CollectiveTimer:
     """Calculator of closed-form collective durations on ``network``, cached if link bandwidths are constant.
 
-    ``planner`` selects each process group's collective algorithm, such as a ring. ``shared`` is an optional cache of
-    durations, shared with the timers of networks that differ from this one only in their link bandwidths.
+    ``planner`` selects each process group's collective algorithm, such as a ring. With ``shared``, the timers of
+    networks that differ only in their link bandwidths reuse each other's durations on the links that are unchanged.
     """
 
     _MAX_CACHED = 16384
 
-    def __init__(self, network: Network, planner: AlgorithmSelector, shared: SharedDurations | None = None) -> None:
-        self._shared = shared
+    def __init__(self, network: Network, planner: AlgorithmSelector, shared: bool = False) -> None:
+        self._shared = CapacityCache[GroupDurations | None](network, (GroupDurations, planner.mesh) if shared else None)
         self._network = network
         self.planner = planner
         self._times: dict[tuple[str, str, int, int], GroupDurations | None] = {}
@@ -87,7 +82,7 @@ class CollectiveTimer:
         if key not in self._times:
             if len(self._times) >= self._MAX_CACHED:
                 del self._times[next(iter(self._times))]
-            self._times[key] = self._reuse_or_compute(key)
+            self._times[key] = self._shared.compute(self._time_and_mark, key, self.planner.describe_plans(*key))
         return self._times[key]
 
     def describe_conditions(self, axis: str, op: str, payload_bytes: int, root: int) -> Hashable:
@@ -100,20 +95,12 @@ class CollectiveTimer:
         durations = self.compute_constant_durations(*key)
         capacities = self._network.capacities
         used = capacities if durations is None else capacities[durations.all_links]
-        return *((plan, *users) for plan, users in self.planner.group_by_plan(*key).items()), used.tobytes()
+        return self.planner.describe_plans(*key), used.tobytes()
 
-    def _reuse_or_compute(self, key: tuple[str, str, int, int]) -> GroupDurations | None:
-        """Time ``key`` (mesh axis, op, bytes, root), reusing a prior network's result if its links are unchanged."""
-        if self._shared is None:
-            return self._on_constant_links(*key)
-        plans = self.planner.group_by_plan(*key)
-        capacities = self._network.capacities
-        known = self._shared.get(key)
-        if known is not None and capacities[known[0].all_links].tobytes() == known[2] and plans == known[1]:
-            return known[0]
+    def _time_and_mark(self, key: tuple[str, str, int, int], plans: Hashable, read: Mask) -> GroupDurations | None:
+        """Time ``key`` (mesh axis, op, bytes, root) and mark its links in ``read``. ``plans`` is only a cache key."""
         durations = self._on_constant_links(*key)
-        if durations is not None:
-            self._shared[key] = durations, plans, capacities[durations.all_links].tobytes()
+        read[slice(None) if durations is None else durations.all_links] = True
         return durations
 
     def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Hashable, Sequence
+from functools import lru_cache, partial
 
 import numpy as np
 
 from simdist.communication.algorithms import Collectives, GroupShape, Plan
 from simdist.communication.algorithms.base import validate_custom_plan
 from simdist.network.array_types import Floats
+from simdist.network.bottleneck_links import Mask
+from simdist.network.capacity_cache import CapacityCache
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Network
+from simdist.program.mesh_shape import MeshShape
+from simdist.settings import is_built_in
 from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.pipelined_durations import StreamLoadCache, build_timed_rounds
 from simdist.timing.collectives.route_cache import RouteCache
@@ -37,12 +41,15 @@ class AlgorithmSelector:
     """
 
     def __init__(self, network: Network, mesh: tuple[int, ...], collectives: Collectives) -> None:
+        self.mesh = mesh
         self.groups = MeshGroups(mesh)
         self.route_cache = RouteCache(network)
         self.load_cache = StreamLoadCache(network)
         self._network = network
         self._collectives = collectives
-        self._shapes = LazyAxisTable(partial(_list_shapes, network, self.groups))
+        self._shapes = _tabulate_shapes(mesh, network.islands, network.servers, network.cards)
+        # A user's rule may depend on more than its settings.
+        self._choices = CapacityCache[Plan](network, collectives if is_built_in(collectives) else None)
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
         self._users: dict[tuple[str, str, int, int], dict[Plan, list[int]]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
@@ -65,11 +72,14 @@ class AlgorithmSelector:
             by_shape: dict[GroupShape, Plan] = {}
             for group, shape in zip(self.groups.by_axis[axis], self._shapes[axis], strict=True):
                 if shape not in by_shape:
-                    estimate_seconds = partial(self.uncontended_seconds, group, op, payload_bytes, root)
-                    by_shape[shape] = self._collectives.choose(op, payload_bytes, shape, root, estimate_seconds)
+                    by_shape[shape] = self._choices.compute(self._choose, group, shape, op, payload_bytes, root)
                     validate_custom_plan(by_shape[shape], op, payload_bytes, len(group), root)
             plans = self._chosen[key] = tuple(by_shape[shape] for shape in self._shapes[axis])
         return plans
+
+    def _choose(self, group: tuple[int, ...], shape: GroupShape, op: str, size: int, root: int, read: Mask) -> Plan:
+        estimate_seconds = partial(self.uncontended_seconds, group, op, size, root, read=read)
+        return self._collectives.choose(op, size, shape, root, estimate_seconds)
 
     def group_by_plan(self, axis: str, op: str, payload_bytes: int, root: int) -> dict[Plan, list[int]]:
         """Return, for each algorithm of a collective, the ascending indices of the process groups that use it."""
@@ -83,6 +93,10 @@ class AlgorithmSelector:
             for number, plan in enumerate(plans):
                 by_identity[id(plan)].append(number)
         return self._users[key]
+
+    def describe_plans(self, axis: str, op: str, payload_bytes: int, root: int) -> Hashable:
+        """Return the result of :meth:`group_by_plan` as a cache key."""
+        return tuple((plan, *users) for plan, users in self.group_by_plan(axis, op, payload_bytes, root).items())
 
     def task_delays(self, task: GraphTask) -> Floats | None:
         """Return each process group's TCP slow-start delay for a collective in seconds, or None if none applies."""
@@ -133,11 +147,21 @@ class AlgorithmSelector:
         self._tails[key] = tuple(map(tails.get, range(len(groups))))
         return self._tails[key]
 
-    def uncontended_seconds(self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan) -> float:
-        """Return the seconds that collective ``op`` takes with algorithm ``plan`` on an otherwise idle network."""
+    def uncontended_seconds(
+        self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan, read: Mask | None = None
+    ) -> float:
+        """Return the seconds that collective ``op`` takes with algorithm ``plan`` on an otherwise idle network.
+
+        The links whose capacities may affect the result are set to True in ``read``; shape [links].
+        """
         stream = plan.stream(op, payload_bytes, len(group), root) if len(group) > 1 else None
         if stream is not None:
-            return float(self.load_cache.get_loads([group], stream.edges).seconds(stream)[0])
+            loads = self.load_cache.get_loads([group], stream.edges)
+            if read is not None:
+                read[loads.links[0]] |= ~self._network.long_distance_mask[loads.links[0]] if stream.as_known else True
+            return float(loads.seconds(stream)[0])
+        if read is not None:
+            read[:] = True
         course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
         if self._network.varies:
             return simulate_uncontended(self._network, group, plan.rounds(op, payload_bytes, len(group), root), course)
@@ -147,15 +171,19 @@ class AlgorithmSelector:
         return float(course.end_times[0])
 
 
-def _list_shapes(network: Network, groups: MeshGroups, axis: str) -> tuple[GroupShape, ...]:
-    return tuple(_shape(network, group) for group in groups.by_axis[axis])
+@lru_cache(maxsize=16)
+def _tabulate_shapes(mesh: tuple[int, ...], *places: Sequence[object]) -> LazyAxisTable[tuple[GroupShape, ...]]:
+    """Return the shapes of each axis's process groups. ``places`` are the workers' islands, servers and NICs."""
+    return LazyAxisTable(partial(_list_shapes, MeshShape(*mesh), places))
 
 
-def _shape(network: Network, group: Sequence[int]) -> GroupShape:
-    def renumber(labels: Sequence[object]) -> tuple[int, ...]:  # from 0, so that groups with one layout are equal
-        return tuple(assign_colors([labels[worker] for worker in group]).tolist())
+def _list_shapes(mesh: MeshShape, places: Sequence[Sequence[object]], axis: str) -> tuple[GroupShape, ...]:
+    return tuple(_shape(places, group) for group in mesh.list_groups(axis))
 
-    servers = renumber(network.servers)
+
+def _shape(places: Sequence[Sequence[object]], group: Sequence[int]) -> GroupShape:
+    # Numbering from 0 makes groups with the same layout equal.
+    islands, servers, cards = (tuple(assign_colors([of[worker] for worker in group]).tolist()) for of in places)
     if len(set(servers)) == len(group):  # every rank has its own server and NIC, so their indices are irrelevant
-        return GroupShape(len(group), renumber(network.islands))
-    return GroupShape(len(group), renumber(network.islands), servers, renumber(network.cards))
+        return GroupShape(len(group), islands)
+    return GroupShape(len(group), islands, servers, cards)

@@ -6,7 +6,7 @@ The replay times steps whose collectives contend for links. It is also the refer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -42,7 +42,7 @@ class _GroupCollective:
 #: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
 #: worker. A replay of this size takes about a day.
 MAX_REPLAY_SIZE = 10**11
-_MAX_SYMMETRIES = 16
+_MAX_SYMMETRY_KEYS = 128
 
 
 class FlowReplay(GraphExecutor):
@@ -57,7 +57,6 @@ class FlowReplay(GraphExecutor):
         watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
         lump: simulate one representative of each set of workers, process groups and messages that behave identically.
             This is faster and gives the same times.
-        symmetries: cache of the sets found for ``lump``, shared by networks that differ only in their link capacities.
     """
 
     def __init__(
@@ -71,16 +70,13 @@ class FlowReplay(GraphExecutor):
         watch: Callable[[float, Floats], None] | None = None,
         *,
         lump: bool = False,
-        symmetries: dict[Hashable, StepSymmetry] | None = None,
     ) -> None:
         self._graph = graph
         self._planner = planner
         # Time-varying links and unequal sizes break the symmetry, and ``watch`` needs the usage of every link.
         self._like = None
         if lump and not (network.varies or graph.is_unequal or watch):
-            self._like = find_symmetry(graph, network, planner, seconds, lag, symmetries)
-        #: The first arguments of each collective's :class:`SegmentPipeline`, and whether it asks, under the symmetry.
-        self._reduced: dict[Hashable, tuple[Rounds, int, Route | None, bool]] = {}
+            self._like = find_symmetry(graph, network, planner, seconds, lag)
         if self._like is not None:
             seconds = seconds[:, self._like.representatives]
             lag = lag[self._like.representatives]
@@ -170,13 +166,13 @@ class FlowReplay(GraphExecutor):
         if self._like is None:
             return self._planner.build_pipeline(op.axis, op.op, task.payload_bytes, op.root, index)
         key = op.axis, op.op, task.payload_bytes, op.root
-        if (key, index) not in self._reduced:
-            plan, rounds = build_task_rounds(task, self._planner, index)
-            rounds = self._like.reduce_rounds(op.axis, index, rounds)
-            tail = self._planner.stream_tails(*key)[index]
-            self._reduced[key, index] = rounds, plan.in_flight(op.op), tail, plan.asks(op.op)
-        rounds, in_flight, tail, asks = self._reduced[key, index]
-        return SegmentPipeline(rounds, in_flight, tail, asks=asks)
+        plan = self._planner.select_plans(*key)[index]
+        known, rounds = self._like.reduced_rounds.get((key, index), (None, ()))
+        if known is not plan:
+            rounds = self._like.reduce_rounds(op.axis, index, build_task_rounds(task, self._planner, index)[1])
+            self._like.reduced_rounds[key, index] = plan, rounds
+        tail = self._planner.stream_tails(*key)[index]
+        return SegmentPipeline(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
 
 
 def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -> tuple[Plan, Rounds]:
@@ -189,53 +185,50 @@ def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -
 
 
 def find_symmetry(
-    graph: StepGraph,
-    network: Network,
-    planner: AlgorithmSelector,
-    seconds: Floats,
-    lag: Floats,
-    known: dict[Hashable, StepSymmetry] | None = None,
+    graph: StepGraph, network: Network, planner: AlgorithmSelector, seconds: Floats, lag: Floats
 ) -> StepSymmetry | None:
     """Group a step's workers and messages that have identical timing, or return None if all are distinct.
 
-    Args:
-        seconds: duration of each compute or sleep task; shape [tasks, workers].
-        lag: time at which each worker starts the step; shape [workers].
-        known: cache for networks with the same routes; only which capacities and times are equal affects a result.
+    The arguments are those of :class:`FlowReplay`. Networks with the same routes share the result, because it depends
+    only on which capacities and times are equal.
     """
-    collectives: dict[tuple[str, str, int, int], GraphTask] = {}
-    for task in graph.tasks:
-        if task.collective is not None and not task.is_diagnostic:
-            op = task.collective
-            collectives.setdefault((op.axis, op.op, task.payload_bytes, op.root), task)
+    tasks = (task for task in graph.tasks if not task.is_diagnostic)
+    collectives = {(op.axis, op.op, task.payload_bytes, op.root): None for task in tasks if (op := task.collective)}
     algorithms: dict[str, list[list[tuple[int, Route | None]]]] = {
         axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }
-    uniform: dict[tuple[str, RankPairs], bool] = {}
-    senders: dict[tuple[str, RankPairs], set[int]] = {}
-    for key, task in collectives.items():
+    for key in collectives:
         tails = planner.stream_tails(*key)
         for number, groups in enumerate(planner.group_by_plan(*key).values()):
             for group in groups:
                 algorithms[key[0]][group].append((number, tails[group]))
-            _, rounds = build_task_rounds(task, planner, groups[0])
-            for pairs, is_even in list_patterns(rounds):
-                uniform[key[0], pairs] = uniform.get((key[0], pairs), True) and is_even
-                senders.setdefault((key[0], pairs), set()).update(groups)
-    patterns = [MessagePattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
     ways = {axis: assign_colors(list(map(tuple, entries))) for axis, entries in algorithms.items()}
     workers = _color_workers(seconds, lag)
     colors = workers, assign_colors(network.capacities.tolist()), *ways.values()
-    search = *patterns, *ways, *(part.tobytes() for part in colors)
-    known = {} if known is None else known
-    if search not in known:
-        if len(known) >= _MAX_SYMMETRIES:
-            del known[next(iter(known))]
-        known[search] = StepSymmetry(network, planner.groups, patterns, ways, workers)
-    symmetry = known[search].with_capacities(network)
-    if len(symmetry.representatives) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns):
-        return symmetry
-    return None
+    classes = planner.mesh, *ways, *(part.tobytes() for part in colors)
+    known: dict[Hashable, StepSymmetry] = network.route_results.setdefault(StepSymmetry, {})
+    search = classes, *((key, planner.describe_plans(*key)) for key in collectives)
+    if (symmetry := known.get(search)) is None:
+        # Collectives of other sizes may have the same patterns, which are slower to list and to compare.
+        patterns = _merge_patterns(collectives, planner)
+        symmetry = known.get((classes, *patterns)) or StepSymmetry(network, planner.groups, patterns, ways, workers)
+        if len(known) >= _MAX_SYMMETRY_KEYS:
+            known.clear()
+        known[search] = known[(classes, *patterns)] = symmetry
+    return symmetry.with_capacities(network) if symmetry.saves_work else None
+
+
+def _merge_patterns(keys: Iterable[tuple[str, str, int, int]], planner: AlgorithmSelector) -> list[MessagePattern]:
+    """Return the distinct patterns in the rounds of collectives, each given as (mesh axis, op, bytes, root)."""
+    uniform: dict[tuple[str, RankPairs], bool] = {}
+    senders: dict[tuple[str, RankPairs], set[int]] = {}
+    for axis, op, size, root in keys:
+        members = len(planner.groups.by_axis[axis][0])
+        for plan, groups in planner.group_by_plan(axis, op, size, root).items():
+            for pairs, is_even in list_patterns(build_timed_rounds(plan, op, size, members, root)):
+                uniform[axis, pairs] = uniform.get((axis, pairs), True) and is_even
+                senders.setdefault((axis, pairs), set()).update(groups)
+    return [MessagePattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
 
 
 def _color_workers(seconds: Floats, lag: Floats) -> Colors:

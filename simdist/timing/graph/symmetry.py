@@ -10,7 +10,7 @@ reduction is exact.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
 from operator import itemgetter
@@ -19,7 +19,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.base import Round, Rounds
+from simdist.communication.algorithms.base import Plan, Round, Rounds
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.network import Network
@@ -71,6 +71,8 @@ class StepSymmetry:
         worker_of: the class of each worker; shape [workers].
         representatives: a representative worker of each class; shape [classes].
         sharing: fair-rate model over one representative link per class.
+        saves_work: whether any worker or message stands for another.
+        reduced_rounds: a cache of :meth:`reduce_rounds` with the algorithm of each entry, which copies share.
 
     Args:
         patterns: the sender-receiver pairs of all rounds of the step's collectives.
@@ -121,6 +123,8 @@ class StepSymmetry:
         }
         self._representative_group = {axis: find_first_of_color(values) for axis, values in group.items()}
         self._group_cache: dict[tuple[str, int], tuple[int, tuple[int, ...]]] = {}
+        self.saves_work = len(first) < network.workers or len(self._routes) < sum(item.size for item in patterns)
+        self.reduced_rounds: dict[Hashable, tuple[Plan, Rounds]] = {}
 
     @property
     def messages(self) -> range:

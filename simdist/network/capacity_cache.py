@@ -1,0 +1,42 @@
+"""Results that networks with the same routes share, as long as the links that they depend on keep their capacities."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+import numpy as np
+
+from simdist.network.network import Index, Network
+
+T = TypeVar("T")
+
+_MAX_RESULTS = 1024
+
+
+class CapacityCache(Generic[T]):
+    """The latest results of one function on ``network``, and on networks that differ from it only in link rates.
+
+    ``owner`` identifies the function. Nothing is kept if it is None, or if the link rates vary over time.
+    """
+
+    def __init__(self, network: Network, owner: Hashable) -> None:
+        self._capacities = network.capacities
+        is_shared = owner is not None and not network.varies
+        self._results: dict[Hashable, tuple[T, Index, bytes]] | None
+        self._results = network.route_results.setdefault(owner, {}) if is_shared else None
+
+    def compute(self, function: Callable[..., T], *args: Hashable) -> T:
+        """Return ``function(*args, read)``, which must mark the links whose capacities it uses in the mask ``read``."""
+        read = np.zeros(len(self._capacities), dtype=bool)
+        if self._results is None:
+            return function(*args, read)
+        if known := self._results.get(args):
+            result, links, capacities = known
+            if self._capacities[links].tobytes() == capacities:
+                return result
+        result = function(*args, read)
+        if len(self._results) == _MAX_RESULTS:
+            self._results.clear()
+        self._results[args] = result, np.flatnonzero(read), self._capacities[read].tobytes()
+        return result
