@@ -16,7 +16,8 @@ from analysis.benchmarks.case import (
 )
 
 NAMES = {"ddp": "DDP", "fsdp": "FSDP2"}
-STEPS = 5
+#: DDP rebuilds its buckets in step 2, so a launch reuses counts from step 5. Most steps should be later ones.
+STEPS = 12
 
 
 def read_method(method: str) -> tuple[Metric, Metric]:
