@@ -86,6 +86,10 @@ class Communicator:
             site = find_call_site(context.meter.purpose)
             call = self._build_call(op, dtype, sizes, root, reduction, site)
             call = call._replace(placeholder=self._find_placeholder(inputs, outputs))
+            is_alone = len(self._members) == 1 and not context.spec.shapes_only
+            if is_alone and op == "all_reduce" and all(x is y for x, y in zip(inputs, outputs, strict=True)):
+                call = call._replace(placeholder=0.0)  # the tensors already hold the result, so the hub needs no data
+                outputs = ()
             if is_background:
                 context.hub.run_in_background(call, inputs, outputs)
                 return []

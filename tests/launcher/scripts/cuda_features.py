@@ -341,6 +341,14 @@ def check_work():
     assert x.tolist() == [8, 8]
 
 
+def check_group_of_one():
+    alone, _ = dist.new_subgroups(1)
+    x = torch.tensor([2.0, 6.0], device=DEVICE)
+    assert dist.all_reduce(x, dist.ReduceOp.AVG, alone, async_op=True).result()[0].tolist() == [2, 6]
+    dist.all_reduce(x, dist._make_nccl_premul_sum(0.5), alone)
+    assert x.tolist() == [1, 3]
+
+
 def check_graphs():
     assert raises(ProgramError, torch.cuda.CUDAGraph) and raises(ProgramError, torch.cuda.graph, None)
     assert raises(ProgramError, torch.cuda.make_graphed_callables, build_model(), ())
