@@ -23,7 +23,7 @@ from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
-from simdist.results.compare.rung_trends import find_trends, select_rung
+from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
 from simdist.results.compare.token_multipliers import (
     TokenMultiplier,
     choose_reference,
@@ -89,7 +89,7 @@ def compare_at_size(
     runs = rung.first_runs
     batches = {label: batch or 1.0 for label, (batch, _) in count_batches(runs).items()}
     smallest = min(batches.values())
-    methods = {label: _carry_settings(run, cluster, batches[label] / smallest) for label, run in runs.items()}
+    methods = {label: carry_settings(run.scenario, cluster, batches[label] / smallest) for label, run in runs.items()}
     own = {"model": cluster.to_dict()["workload"], **given}
     guard = nullcontext if trusted else partial(_require_trust, own)
     with guard():  # fail before anything is planned
@@ -118,11 +118,11 @@ def _require_trust(asked: Mapping[str, Any]) -> Iterator[None]:
         )
 
 
-def _carry_settings(run: Run, cluster: Scenario, batch_factor: float) -> dict[str, Any]:
-    """Return the overrides that give ``cluster`` a run's method, at ``batch_factor`` times its global batch."""
-    settings = {key: run.scenario[key] for key in METHOD_KEYS if run.scenario.get(key) is not None}
+def carry_settings(scenario: Mapping[str, Any], cluster: Scenario, batch_factor: float) -> dict[str, Any]:
+    """Return the overrides that give ``cluster`` a scenario's method, at ``batch_factor`` times its global batch."""
+    settings = {key: scenario[key] for key in METHOD_KEYS if scenario.get(key) is not None}
     settings |= {f"wire.{kind}": codec for kind, codec in settings.pop("wire", {}).items() if codec is not None}
-    if run.scenario.get("mesh", {}).get("stages", 1) > 1:
+    if scenario.get("mesh", {}).get("stages", 1) > 1:
         settings |= describe_pipeline(cluster)
     return settings | {"accumulate": round(batch_factor * settings.get("accumulate", cluster.accumulate))}
 
@@ -251,7 +251,7 @@ def _add_study(
     caveats = [one for one in list_caveats(study.methods, study.shown, target, study.tunings) if one not in on_times]
     notes += [*study.notices(), *caveats, *comparison.notes]
     setup = {**comparison.setup, "Multipliers": source}
-    found = find_trends(ladder, study.rung)
+    found = find_trends(measure_rung_multipliers(ladder), study.rung) if study.rung else {}
     trends = {label: found[name] for label, name in names.items() if name in found}
     return replace(
         comparison, setup=setup, measured_parameters=parameters, trends=trends, notes=[*dict.fromkeys(notes)]

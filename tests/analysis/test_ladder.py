@@ -6,11 +6,13 @@ import pandas as pd
 import pytest
 
 import simdist
-from analysis.findings.ladder import outcomes, train
+from analysis.findings.ladder import design, figures, outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.token_multipliers import measure_token_multipliers
 from simdist.results.io.tuning_file import read_tunings
+from simdist.scenario.overrides import override
 
 
 def test_training_in_parts_gives_the_trials_and_losses_of_the_whole_study(tmp_path, monkeypatch):
@@ -73,3 +75,36 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
         assert multiplier.text == expected[label].text
         assert multiplier.band == pytest.approx(expected[label].band)
     assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
+
+
+def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):
+    study = design.study()
+    study = study.model_copy(update={"methods": dict([*study.methods.items()][:3]), "tuning": None, "seeds": (0,)})
+    needed = {
+        "width=20,hidden=60": [1, 1, 1],
+        "width=40,hidden=120": [1, 1, 1.5],
+        "width=40,hidden=120,replicas=4": [1, 1, 0.75],
+        "width=80,hidden=240": [1, 1],
+    }
+    rows = [
+        (rung, label, 0, 100 * budget, 3 + multiplier - budget)
+        for rung, own in needed.items()
+        for label, multiplier in zip(study.methods, own, strict=False)
+        for budget in study.budgets
+    ]
+    planned = {}
+
+    def record_methods(cluster, methods, multipliers):
+        planned.update(methods)
+        return RealSizeComparison({}, multipliers, "model", 1, 1, "tokens", 1)
+
+    monkeypatch.setattr(figures, "compare_plans", record_methods)
+    rungs = figures.measure_rungs(pd.DataFrame(rows, columns=["rung", "method", "seed", "steps", "val_loss"]), study)
+    two, four = (figures.plan_methods(rungs, study, override(study.base, {"mesh.replicas": n})) for n in (2, 4))
+
+    assert [rung.parameters for rung in rungs] == [20_740, 62_280, 62_280, 207_760]
+    assert two.measured_parameters == 62_280
+    assert [one.multipliers["Orth-Dion, 4-bit"].value for one in (two, four)] == pytest.approx([1.5, 0.75])
+    assert list(two.trends) == ["Orth-Dion, 4-bit"]
+    assert planned["Orth-Dion, 4-bit"]["optimizer"]["rank_fraction"] == 1 / 4
+    assert {method["accumulate"] for method in planned.values()} == {1}

@@ -13,6 +13,8 @@ from simdist.results.compare.token_multipliers import TokenMultiplier, get_basel
 if TYPE_CHECKING:
     from simdist.results.compare.comparison import Comparison
 
+RungMultipliers = dict[Rung, dict[str, TokenMultiplier]]
+
 
 class Trend(NamedTuple):
     """A multiplier has left the band that it had as ``smaller``, at fewer ``parameters``, upward or downward."""
@@ -22,10 +24,10 @@ class Trend(NamedTuple):
     is_rising: bool
 
 
-def measure_rung_multipliers(comparison: Comparison) -> dict[Rung, dict[str, TokenMultiplier]]:
+def measure_rung_multipliers(comparison: Comparison) -> RungMultipliers:
     """Return the multipliers of each rung by method; none where they cannot be measured against the same baseline."""
     baseline = get_baseline(comparison).label
-    multipliers: dict[Rung, dict[str, TokenMultiplier]] = {}
+    multipliers: RungMultipliers = {}
     for rung, own in comparison.rungs.items():
         try:
             multipliers[rung] = measure_token_multipliers(own) if get_baseline(own).label == baseline else {}
@@ -45,14 +47,11 @@ def select_rung(study: Comparison, replicas: int) -> Comparison:
     return replace(study.rungs[max(reversed([*study.rungs]), key=rank)], unfinished=study.unfinished)
 
 
-def find_trends(study: Comparison, chosen: Rung | None) -> dict[str, Trend]:
+def find_trends(multipliers: RungMultipliers, chosen: Rung) -> dict[str, Trend]:
     """Return the methods whose multiplier at ``chosen`` is outside its band at a rung that differs only in size.
 
     A band assumes that a difference from the baseline shrinks with size. For these methods, it grew or changed sides.
     """
-    if chosen is None:
-        return {}
-    multipliers = measure_rung_multipliers(study)
     trends = {}
     for rung, smaller in multipliers.items():
         if rung.parameters >= chosen.parameters or {**rung.position, SIZE: 0} != {**chosen.position, SIZE: 0}:

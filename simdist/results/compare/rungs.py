@@ -41,7 +41,7 @@ class Rung:
     @property
     def parameters(self) -> int:
         """The parameters of its first method's model; 0 if the run did not record them."""
-        return int(self.runs[0].summary.get("parameters", 0))
+        return int(self.position.get(SIZE) or self.runs[0].summary.get(SIZE, 0))
 
 
 def split_rungs(runs: Sequence[Run]) -> list[Rung]:

@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import format_setting, quote_label
-from simdist.results.compare.rung_trends import measure_rung_multipliers
+from simdist.results.compare.rung_trends import RungMultipliers, measure_rung_multipliers
 from simdist.results.compare.rungs import SIZE, Rung, list_series
 from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
 from simdist.results.figures.report_figure import ReportFigure
@@ -29,32 +30,36 @@ LADDER_FIGURE = "multiplier_vs_rungs"
 _SPREAD = 0.25
 
 
-@with_style
 def draw_ladder(comparison: Comparison) -> ReportFigure:
-    """Draw the multipliers with their seeds, in one panel for each setting that the rungs vary."""
+    """Return the report's figure of the token multipliers, or the reason why there is none."""
     title = "Token multiplier by rung"
     if not comparison.rungs:
         return ReportFigure(LADDER_FIGURE, title, "", None, "the runs have only one rung", applicable=False)
     multipliers = measure_rung_multipliers(comparison)
     if not any(multipliers.values()):
         return ReportFigure(LADDER_FIGURE, title, "", None, "no rung has a loss at which to count tokens")
-    styles = assign_styles(comparison)
-    series = list_series([*comparison.rungs])
+    figure = plot_multipliers(multipliers, assign_styles(comparison), get_baseline(comparison).label)
+    caption = "Lower is better. Lines join the geometric means, and dots are single seeds."
+    if any(one.bound for own in multipliers.values() for one in own.values()):
+        caption += " An arrow marks a bound: the multiplier lies beyond the tokens that were tried."
+    return ReportFigure(LADDER_FIGURE, title, caption, figure)
+
+
+@with_style
+def plot_multipliers(multipliers: RungMultipliers, styles: dict[str, LineStyle], baseline: str) -> Figure:
+    """Draw the multipliers with their seeds, in one panel for each setting that the rungs vary."""
+    series = list_series([*multipliers])
     figure, panels = new_figure(3.6, len(series))
     for axes, (key, rungs) in zip(panels, series, strict=True):
         for index, (label, style) in enumerate(styles.items()):
             offset = _SPREAD * ((index + 0.5) / len(styles) - 0.5)
             _draw_method(axes, [multipliers[rung].get(label) for rung in rungs], offset, style)
         _label_rungs(axes, key, rungs)
-    baseline = quote_label(get_baseline(comparison).label)
     panels[0].set_yscale("log")
     set_log_ticks(panels[0].yaxis, *panels[0].get_ylim(), lambda value: f"{value:g}×")
-    panels[0].set_ylabel(wrap_label(f"Tokens needed, relative to {baseline}", 40))
+    panels[0].set_ylabel(wrap_label(f"Tokens needed, relative to {quote_label(baseline)}", 40))
     add_line_legend(figure, styles)
-    caption = "Lower is better. Lines join the geometric means, and dots are single seeds."
-    if any(one.bound for own in multipliers.values() for one in own.values()):
-        caption += " An arrow marks a bound: the multiplier lies beyond the tokens that were tried."
-    return ReportFigure(LADDER_FIGURE, title, caption, figure)
+    return figure
 
 
 def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offset: float, style: LineStyle) -> None:

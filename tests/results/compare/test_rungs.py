@@ -9,7 +9,7 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.rung_trends import find_trends, select_rung
+from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
 from simdist.results.compare.rungs import SIZE, Rung, list_series
 from simdist.results.figures.ladder import draw_ladder
 from simdist.results.reporting.html_report import build_report_data, write_report
@@ -87,7 +87,8 @@ def test_a_trend_leaves_the_band_of_a_smaller_size(write_sizes, tmp_path, multip
     study = compare([tmp_path], target=3.0)
     rung = select_rung(study, replicas=2).rung
     assert rung.label == "width 32"
-    trends = {label: (one.parameters, one.is_rising) for label, one in find_trends(study, rung).items()}
+    found = find_trends(measure_rung_multipliers(study), rung)
+    trends = {label: (one.parameters, one.is_rising) for label, one in found.items()}
     assert trends == ({"Dion": expected} if expected else {})
 
 
