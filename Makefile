@@ -68,7 +68,7 @@ test: $(STAMP) ## run the quick test suite (under five minutes on two cores)
 test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
 	$(PYTEST) $(DURATIONS) -m slow
 
-test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (about an hour; not in CI)
+test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (about two hours; not in CI)
 	$(PYTEST) --all-cases -m "not (gpu or root or bench)"
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
