@@ -18,13 +18,18 @@ from simdist.scenario.overrides import override
 from simdist.units import format_size
 
 
+def is_wide_cast(name: str) -> bool:
+    """Return whether a codec only casts to a dtype of at least 16 bits."""
+    codec = get_cached_codec(name)
+    return isinstance(codec, Cast) and codec.dtype.itemsize >= 2
+
+
 def is_exact(scenario: Scenario) -> bool:
     """Return whether a scenario's losses depend, up to rounding, on its global batch but not on its replicas."""
-    codecs = [get_cached_codec(name) for kind, name in scenario.codecs.items() if kind != "params"]
     return (
         scenario.schedule.averages_exactly
         and scenario.optimizer.unwrap().averages_exactly
-        and all(isinstance(codec, Cast) and codec.dtype.itemsize >= 2 for codec in codecs)
+        and all(is_wide_cast(name) for kind, name in scenario.codecs.items() if kind != "params")
         and not (scenario.compression.replicas or scenario.compression.shards or scenario.attack or scenario.privacy)
         and (scenario.clip_grad_norm is None or scenario.clip_grad_scope == "global")
     )

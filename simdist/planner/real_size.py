@@ -11,13 +11,14 @@ from simdist.codecs.config import get_cached_codec
 from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.optimizers.matrix_gather import FullMatrixMixin
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
-from simdist.planner.one_site_run import is_exact
+from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import CURVE_FACTORS, plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_slow_link
 from simdist.planner.setup_text import describe_devices, describe_network
@@ -41,6 +42,7 @@ def compare_plans(
     given: Collection[str] = (),
     tokens: float | None = None,
     aliases: Mapping[str, str] = {},
+    keep_forms: bool = False,
 ) -> RealSizeComparison:
     """Plan each method on all sites, and on one if its losses would be the same there.
 
@@ -50,6 +52,7 @@ def compare_plans(
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
         tokens: the baseline's training tokens.
         aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
+        keep_forms: keep the way in which each optimizer distributes its matrices, because it was set for this cluster.
 
     Raises:
         InputError: if no method that reaches the baseline's loss can be planned in the GPUs' memory.
@@ -85,7 +88,9 @@ def compare_plans(
             scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
             if scenario.schedule.timeless:  # the others allow no overlap, and the plan explains why it rejects them
                 scenario = vary_scenario(base, settings)
-            candidate = build_own_candidate(scenario, given)
+            form = {} if keep_forms else reset_form(scenario)
+            candidate = build_own_candidate(override(scenario, form), given)
+            candidate = replace(candidate, settings={**form, **candidate.settings})
             candidate, scenario, (estimate, fit) = plan_fastest_form(
                 candidate, override(scenario, candidate.settings), planner
             )
@@ -129,6 +134,20 @@ def compare_plans(
     )
     differences = planner.find_differences(plans, baseline)
     return replace(comparison, fixed_settings=fixed_settings, differences=differences, notes=notes)
+
+
+def reset_form(scenario: Scenario) -> dict[str, str]:
+    """Return the override that lets a plan choose which workers process an optimizer's full matrices.
+
+    ``form: gather`` suits a study without shards, but on a real cluster it makes every shard repeat all the work.
+    The forms send different tensors, so the form stays if the method compresses those below 16 bits.
+    """
+    optimizer = scenario.optimizer
+    if not isinstance(optimizer, FullMatrixMixin) or optimizer.form == "owner":
+        return {}
+    field = type(scenario.optimizer).model_fields.get("form")
+    has_owners = field is not None and field.default == "owner"  # a user's class may implement only one form
+    return {"optimizer.form": "owner"} if has_owners and is_wide_cast(scenario.codecs["factors"]) else {}
 
 
 def list_fixed_settings(scenario: Scenario) -> list[str]:

@@ -179,7 +179,7 @@ def weigh_ranking(
     rated = {label: settings for label, settings in methods.items() if aliases.get(label, label) in multipliers}
     if unrated := [label for label in rows if label not in rated]:
         notes.append(f"Without a multiplier, and so not compared: {'; '.join(unrated)}.")
-    comparison = compare_plans(ranking.scenario, rated, multipliers, given, tokens, aliases)
+    comparison = compare_plans(ranking.scenario, rated, multipliers, given, tokens, aliases, keep_forms=True)
     if study is None:
         return replace(comparison, notes=[*notes, *comparison.notes])
     return _add_study(comparison, study, matches, ranking.scenario, notes)

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import pytest
@@ -10,9 +11,11 @@ import simdist
 from simdist.commands.method_template import render_method
 from simdist.errors import InputError
 from simdist.files.import_trust import UntrustedCodeError
+from simdist.optimizers.muon import Muon
 from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.real_size import list_fixed_settings
+from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_form
+from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
 from simdist.studies.real_size import complete_link
@@ -198,3 +201,34 @@ def test_the_default_link_fills_only_what_is_missing(layout, given, link):
 def test_fixed_sizes_are_found(settings, fixed):
     [scenario] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER)).values()
     assert list_fixed_settings(scenario) == fixed
+
+
+class GatheringMuon(Muon):
+    form: Literal["gather"] = "gather"
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_reset"),
+    [
+        ({"optimizer": {"name": "muon", "form": "gather"}, "wire.factors": "bf16"}, True),
+        ({"optimizer": {"name": "dion2", "form": "replicated"}}, True),
+        ({"optimizer": {"name": "muon", "form": "gather"}, "wire.factors": "int8"}, False),
+        ({"optimizer": {"name": "muon"}}, False),
+        ({"optimizer": {"name": "orth_dion", "form": "momentum"}}, False),
+        ({"optimizer": {"name": f"{__name__}:GatheringMuon"}}, False),
+    ],
+)
+def test_a_form_is_reset_only_if_the_losses_do_not_depend_on_it(settings, is_reset):
+    [scenario] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER)).values()
+    assert reset_form(scenario) == ({"optimizer.form": "owner"} if is_reset else {})
+
+
+@pytest.mark.parametrize(("shards", "chosen"), [(2, "owner"), pytest.param(1, "gather", marks=pytest.mark.slow)])
+def test_the_form_of_a_study_does_not_change_the_times_at_real_size(shards, chosen):
+    settings = {**SMALL, "mesh.shards": shards}
+    [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": shards})).values()
+    forms = ("owner", "replicated")
+    methods = {form: {"optimizer": {"name": "muon", "form": form}, "wire.grads": "int8"} for form in forms}
+    choices = compare_plans(cluster, methods, dict.fromkeys(forms, TokenMultiplier(1.0)), settings).choices
+    assert choices["replicated"].step_seconds == choices["owner"].step_seconds
+    assert choices["replicated"].settings["optimizer.form"] == chosen
