@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from simdist.errors import InputError, ProgramError, RunError
+from simdist.errors import InputError, ProgramError, RunError, join_first
 from simdist.launcher.driver.files import AbandonedLaunchError, guard_files
 from simdist.launcher.driver.folder import LaunchFolder
 from simdist.launcher.driver.imported_losses import extend_launch, read_losses
 from simdist.launcher.driver.layout import review_nodes
 from simdist.launcher.driver.measured_speed import MeasuredLaunch
 from simdist.launcher.driver.record import LaunchRecord
-from simdist.launcher.driver.shapes import review_shapes, summarize_memory
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.protocol import (
     LATE_END_STEP,
@@ -24,6 +23,7 @@ from simdist.launcher.protocol import (
     HostMessage,
     Outcome,
     ScriptSpec,
+    ShapeReport,
     Spawned,
     StepRecord,
 )
@@ -33,15 +33,19 @@ from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.runs.folder import create_run_folder
 from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.retime.launch_shares import assess_memory
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
+from simdist.timing.compute.settings import ComputeSettings
 from simdist.units import format_size
 
 _RESTARTS = {LATE_PARTIAL_BACKWARD: "with launch.fast_forward=false", LATE_END_STEP: "with only its own steps"}
 #: The functions that start processes, and Lightning's strategy that does so.
 _SPAWNING_CALLS = ("spawn", "start_processes", "Process")
 _SPAWNING_STRATEGY = "ddp_spawn"
+#: The most lines that a note names.
+_MAX_LINES = 12
 
 
 @handle_signals()
@@ -255,5 +259,25 @@ def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
             "no loss was recorded; call simdist.log(loss=...) in the script, or pass --loss-pattern"
             if pattern is None
             else f"no loss was recorded, because no line of the output matches {pattern!r}"
+        )
+    return notes
+
+
+def summarize_memory(reports: Sequence[tuple[int, ShapeReport]], compute: ComputeSettings) -> dict[str, Any]:
+    """Return ``peak_memory`` of ``summary.json``: the figures of the largest rank, and of each that ran."""
+    ranks = [
+        {"rank": rank, "in_use_bytes": x.memory.in_use, "reserved_bytes": x.memory.reserved} for rank, x in reports
+    ]
+    largest = max(ranks, key=lambda entry: entry["reserved_bytes"])
+    caveats = dict(dict(reports)[largest["rank"]].caveat_bytes)
+    return assess_memory({**largest, "ranks": ranks, "caveat_bytes": caveats}, compute)
+
+
+def review_shapes(reports: Sequence[tuple[int, ShapeReport]]) -> list[str]:
+    """Return the note on the lines that read the placeholders of ``--shapes-only``, if any did."""
+    notes = []
+    if lines := join_first([*dict.fromkeys(line for _, report in reports for line in report.reads)], _MAX_LINES):
+        notes.append(
+            f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
         )
     return notes

@@ -1,4 +1,4 @@
-"""The modules from which scripts get FlashAttention."""
+"""The modules from which scripts get FlashAttention, and plain versions of the helpers that models import with it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from functools import partial
 from types import ModuleType
 from typing import Any, NoReturn
 
+import torch
+import torch.nn.functional as F
+from torch import Tensor
 from torch.nn.attention import varlen
 
 from simdist.errors import ProgramError
-from simdist.launcher.kernels import flash_layers
 from simdist.launcher.kernels.flash_attention import attend_packed, build_flash_functions
 from simdist.launcher.kernels.fused_layers import fuse_operators
 from simdist.launcher.kernels.importer import StandInDistribution, StandInFinder
@@ -30,14 +32,14 @@ def provide_flash_attention(context: RankContext, finder: StandInFinder) -> None
         version: {**build_flash_functions(context, version), "__version__": release, "__getattr__": _defer_failure}
         for version, release in _RELEASES.items()
     }
-    padding = (flash_layers.index_first_axis, flash_layers.pad_input, flash_layers.unpad_input)
-    normalize = fuse_operators(flash_layers.layer_norm_fn)
+    padding = (index_first_axis, pad_input, unpad_input)
+    normalize = fuse_operators(layer_norm_fn)
     finder.contents |= {
         **dict.fromkeys(("flash_attn", "flash_attn.flash_attn_interface"), versions[2]),
         **dict.fromkeys(("flash_attn_interface", "flash_attn_3", "flash_attn_3.flash_attn_interface"), versions[3]),
         **{f"flash_attn.{package}": {} for package in ("layers", "ops", "ops.triton")},
         "flash_attn.bert_padding": {function.__name__: function for function in padding},
-        "flash_attn.layers.rotary": {"apply_rotary_emb": fuse_operators(flash_layers.apply_rotary_emb)},
+        "flash_attn.layers.rotary": {"apply_rotary_emb": fuse_operators(apply_rotary_emb)},
         "flash_attn.ops.triton.layer_norm": {
             "layer_norm_fn": normalize,
             "rms_norm_fn": partial(normalize, is_rms_norm=True),
@@ -50,6 +52,66 @@ def provide_flash_attention(context: RankContext, finder: StandInFinder) -> None
     ]
     finder.patches["flash_attn"] = lambda module: importlib.import_module("flash_attn.flash_attn_interface")
     finder.patches["kernels"] = partial(_patch_hub, context, versions)
+
+
+def index_first_axis(x: Tensor, indices: Tensor) -> Tensor:
+    """Return the rows ``indices`` of ``x``."""
+    return x[indices]
+
+
+def unpad_input(hidden_states: Tensor, attention_mask: Tensor) -> tuple[Tensor, Tensor, Tensor, int, Tensor]:
+    """Pack [batch, length, ...]. Return the tokens, their indices, and the cumulative, largest and single lengths."""
+    lengths = attention_mask.sum(-1, dtype=torch.int32)
+    indices = attention_mask.flatten().nonzero().flatten()
+    bounds = F.pad(lengths.cumsum(0, dtype=torch.int32), (1, 0))
+    return hidden_states.flatten(0, 1)[indices], indices, bounds, int(lengths.max()), lengths
+
+
+def pad_input(hidden_states: Tensor, indices: Tensor, batch: int, seqlen: int) -> Tensor:
+    """Undo :func:`unpad_input`, with zeros as padding."""
+    padded = hidden_states.new_zeros((batch * seqlen, *hidden_states.shape[1:]))
+    padded[indices] = hidden_states
+    return padded.view(batch, seqlen, *hidden_states.shape[1:])
+
+
+def apply_rotary_emb(
+    x: Tensor, cos: Tensor, sin: Tensor, interleaved: bool = False, inplace: bool = False, seqlen_offsets: int = 0
+) -> Tensor:
+    """Rotate the first 2 r features of ``x`` [batch, length, heads, d] by the angles of ``cos`` [positions, r]."""
+    cos, sin = (table[seqlen_offsets : seqlen_offsets + x.shape[1], None] for table in (cos, sin))
+    width = 2 * cos.shape[-1]
+    first, second = (x[..., :width:2], x[..., 1:width:2]) if interleaved else x[..., :width].chunk(2, -1)
+    rotated = torch.stack([first * cos - second * sin, first * sin + second * cos], -1 if interleaved else -2)
+    out = torch.cat([rotated.flatten(-2).to(x.dtype), x[..., width:]], -1)
+    return x.copy_(out) if inplace else out
+
+
+def layer_norm_fn(
+    x: Tensor,
+    weight: Tensor,
+    bias: Tensor | None,
+    residual: Tensor | None = None,
+    *,
+    eps: float = 1e-6,
+    dropout_p: float = 0.0,
+    prenorm: bool = False,
+    residual_in_fp32: bool = False,
+    is_rms_norm: bool = False,
+    return_dropout_mask: bool = False,
+) -> Any:
+    """Normalize ``dropout(x) + residual`` over its last dim. With ``prenorm``, also return that sum."""
+    total, mask = torch.native_dropout(x, dropout_p, True) if dropout_p else (x, None)
+    if residual is not None:
+        total = total + residual
+    normalize: Any = F.rms_norm if is_rms_norm else F.layer_norm
+    with torch.autocast("cpu", enabled=False):
+        out = normalize(total, total.shape[-1:], weight.to(total.dtype), eps=eps)
+    results = [(out if bias is None else out + bias).to(x.dtype)]
+    if prenorm:
+        results.append(total.float() if residual_in_fp32 else total)
+    if return_dropout_mask:
+        results += [mask, None]
+    return tuple(results) if len(results) > 1 else results[0]
 
 
 def _defer_failure(name: str) -> Callable[..., NoReturn]:

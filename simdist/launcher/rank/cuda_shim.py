@@ -10,12 +10,14 @@ from __future__ import annotations
 import re
 import sys
 import traceback
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from simdist.launcher.kernels.flex import fuse_flex_attention
-from simdist.launcher.kernels.matmul import provide_mixed_matmuls
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
@@ -30,6 +32,7 @@ from simdist.launcher.rank.cuda_queries import report_places
 from simdist.launcher.rank.cuda_storages import redirect_storages
 from simdist.launcher.rank.cuda_tensors import redirect_factories
 from simdist.launcher.rank.kernel_callers import KERNEL_PACKAGES
+from simdist.launcher.rank.operator_counter import open_library
 from simdist.launcher.rank.placement_mode import follow_operators
 from simdist.launcher.shapes.memory import MemoryMeter
 
@@ -86,6 +89,21 @@ def explain_gpu_failure(failure: BaseException) -> str | None:
     text = f"{failure}\n{traceback.extract_tb(failure.__traceback__)[-1].line}"
     in_kernel = any(str(name).partition(".")[0] in (*KERNEL_PACKAGES, "flash_attn") for name in modules)
     return _KERNEL_ADVICE if in_kernel or _KERNEL_FAILURE.search(text) else None
+
+
+def provide_mixed_matmuls() -> None:
+    """Give the CPU matmuls with ``out_dtype``, for which torch has only CUDA kernels."""
+    for name in ("mm", "bmm", "addmm", "baddbmm"):
+        packet = getattr(torch.ops.aten, name)
+        for op in (packet.dtype, packet.dtype_out):
+            if not op.has_kernel_for_dispatch_key(torch._C.DispatchKey.CPU):
+                open_library("aten").impl(op, partial(_multiply, getattr(torch, name)), "CPU")
+
+
+def _multiply(function: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
+    *operands, dtype = args
+    with torch.autocast("cpu", enabled=False):
+        return function(*(x.to(dtype) for x in operands), **kwargs)
 
 
 def _redirect_streams(device: CudaDevice) -> None:
