@@ -4,14 +4,14 @@ import os
 
 import pytest
 
-from simdist.machine import container_limits
+from simdist.machine import limits
 from simdist.machine.limits import count_cores, machine_memory
 
 
 @pytest.fixture
 def write_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(container_limits, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(container_limits, "MEMBERSHIP_FILE", tmp_path / "self")
+    monkeypatch.setattr(limits, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(limits, "MEMBERSHIP_FILE", tmp_path / "self")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(16)), raising=False)
 
     def write(files):
