@@ -7,8 +7,11 @@ import functools
 import os
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
+
+import torch
 
 from simdist.engines.engine import peak_rss_bytes
 from simdist.engines.ipc.rendezvous import (
@@ -19,7 +22,7 @@ from simdist.engines.ipc.rendezvous import (
     reject_shared_addresses,
 )
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
-from simdist.machine.limits import MemoryNeed
+from simdist.machine.limits import MemoryNeed, machine_memory
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
 from simdist.machine.signals import is_interrupted
@@ -34,9 +37,9 @@ from simdist.ray.failures import (
     make_runtime_env_error,
     probe_dead_node,
 )
-from simdist.ray.memory_check import Capacity, check_capacities, list_capacities
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
+from simdist.units import format_size
 from simdist.user_frames import describe_error, is_from_user_code
 
 #: Seconds to wait for an actor to start (its node may first have to unpack the runtime environment), and for Ray to
@@ -381,3 +384,46 @@ class ActorGroup:
         self._actors = []
         with contextlib.suppress(Exception):  # Ray may already be gone
             self._places.release()
+
+
+class Capacity(NamedTuple):
+    """A memory that several actors may share.
+
+    Attributes:
+        key: distinguishes it from all others in the cluster.
+        name: its name in messages.
+        size: its size in bytes.
+    """
+
+    key: str
+    name: str
+    size: int
+
+
+def list_capacities() -> list[Capacity]:
+    """Return the memory of the calling actor's node and, if it has one, of its GPU."""
+    import ray
+
+    node = str(ray.get_runtime_context().get_node_id())
+    name = f"the node {ray.util.get_node_ip_address()}"
+    capacities = [Capacity(node, name, machine_memory())]
+    if (gpus := ray.get_gpu_ids()) and torch.cuda.is_available():
+        size = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
+        capacities.append(Capacity(f"{node}/{gpus[0]}", f"GPU {gpus[0]} of {name}", size))
+    return capacities
+
+
+def check_capacities(needs: Sequence[MemoryNeed], capacities: Sequence[Sequence[Capacity]]) -> None:
+    """Raise InputError if the actors that share a memory need more than it has. Both arguments are per actor."""
+    shares: dict[Capacity, list[int]] = defaultdict(list)
+    for need, own in zip(needs, capacities, strict=True):
+        for capacity, size in zip(own, need, strict=False):
+            shares[capacity].append(size)
+    for capacity, sizes in shares.items():
+        if sum(sizes) > capacity.size:
+            fewer = "fewer actors on it (engine.actors, or more CPUs for each with engine.threads), "
+            raise InputError(
+                f"engine.actors: got {len(sizes)} on {capacity.name}: they need at least {format_size(sum(sizes))} of "
+                f"memory, but it has {format_size(capacity.size)}; expected {fewer if len(sizes) > 1 else ''}a smaller "
+                "model or batch, more nodes, or `simdist plan`, which needs only shapes"
+            )

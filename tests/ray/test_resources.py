@@ -11,9 +11,8 @@ from simdist.errors import InputError
 from simdist.machine import limits
 from simdist.machine.limits import MemoryNeed
 from simdist.ray import embedded, placement
-from simdist.ray.actors import ActorGroup
+from simdist.ray.actors import ActorGroup, Capacity, check_capacities
 from simdist.ray.cluster import has_user_connection
-from simdist.ray.memory_check import Capacity, check_capacities
 from simdist.runs.builders import list_saved_cohorts
 from simdist.scenario.size_limits import check_size, estimate_memory
 
