@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gzip
 import math
+import zlib
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -16,7 +19,6 @@ from simdist.errors import InputError, format_install_command
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.random import normal
 from simdist.settings import AbsolutePath, NonNegativeInt, PositiveInt
-from simdist.workloads.data.idx import IMAGE_SIZE, read_images
 from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, list_classes, review_unused
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import TensorBatches
@@ -28,6 +30,8 @@ from simdist.workloads.workload import ParamSpec, Scores, Size, Task, Unit, Work
 PIXELS, CLASSES = 64, 10
 #: Fraction of the images held out for validation. The split is the same for every seed.
 VALIDATION_FRACTION = 0.2
+#: Width and height of MNIST-format images in pixels.
+IMAGE_SIZE = 28
 
 
 @workloads.register("digits")
@@ -163,6 +167,38 @@ def _load() -> tuple[Tensor, Tensor]:
         ) from error
     data = load_digits()
     return torch.from_numpy(data.data / 16.0), torch.from_numpy(data.target).long()
+
+
+def read_images(folder: Path) -> tuple[Tensor, Tensor]:
+    """Return a folder's training images, float32 [count, 784] in 0..1, and their labels, int64 [count].
+
+    Raises:
+        InputError: If the files are missing or corrupt, or do not hold 28 x 28 images in ten classes.
+    """
+    images = _read_idx(folder / "train-images-idx3-ubyte", 3)
+    labels = _read_idx(folder / "train-labels-idx1-ubyte", 1)
+    if images.shape != (len(labels), IMAGE_SIZE, IMAGE_SIZE) or (labels > 9).any():
+        raise InputError(
+            f"got images of shape {tuple(images.shape)} and {len(labels)} labels in {folder}; expected {IMAGE_SIZE} x "
+            f"{IMAGE_SIZE} pixels and a label from 0 to 9 for each image (use workload.name: module for other data)"
+        )
+    return images.flatten(1) / 255, labels.long()
+
+
+def _read_idx(file: Path, dimensions: int) -> Tensor:
+    """Read a file in MNIST's IDX format, as provided by torchvision and Debian's ``dataset-fashion-mnist``."""
+    try:
+        data = file.read_bytes() if file.exists() else gzip.decompress(file.with_suffix(".gz").read_bytes())
+    except (OSError, EOFError, zlib.error) as error:
+        raise InputError(
+            f"got {str(file)!r}, which cannot be read with or without .gz ({error}); expected a folder in MNIST's "
+            "layout, such as /usr/share/datasets/fashion-mnist after `apt-get install dataset-fashion-mnist`"
+        ) from error
+    head = 4 + 4 * dimensions
+    shape = [int.from_bytes(data[at : at + 4], "big") for at in range(4, head, 4)]
+    if data[:4] != bytes([0, 0, 8, dimensions]) or len(data) != head + math.prod(shape):
+        raise InputError(f"got {str(file)!r}, which is truncated or in another format; expected an IDX file of bytes")
+    return torch.from_numpy(np.frombuffer(data, np.uint8, offset=head).reshape(shape).copy())
 
 
 def _read_folder(folder: Path) -> tuple[Tensor, Tensor, int]:

@@ -11,7 +11,7 @@ import torch
 
 from simdist.errors import InputError
 from simdist.workloads import Digits
-from simdist.workloads.data.idx import read_images
+from simdist.workloads.digits import read_images
 
 IMAGES = struct.pack(">4I", 0x803, 50, 28, 28) + b"".join(bytes([5 * n]) * 784 for n in range(50))
 LABELS = struct.pack(">2I", 0x801, 50) + bytes(n % 10 for n in range(50))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+import sys
+import types
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -14,13 +16,15 @@ from torch.utils._pytree import tree_leaves
 
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
+from simdist.files.sibling_imports import USER_MODULE_PREFIX
 from simdist.workloads.activation_memory import dummy_loss
-from simdist.workloads.callables import CallablePath, call_user_function
+from simdist.workloads.callables import CallablePath, call_user_function, resolve_callable
 from simdist.workloads.flops import as_written
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
+from simdist.workloads.module_adapter.hidden_state import is_opaque
 from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
 from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.module_stages import ModuleStage
@@ -28,8 +32,9 @@ from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_p
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.stages import Stage, StagePass
-from simdist.workloads.user_objects.meta_leftovers import discard_meta_leftovers
-from simdist.workloads.user_objects.module_isolation import Loan, open_loan
+from simdist.workloads.user_objects.module_isolation import Loan, open_loan, return_objects
+from simdist.workloads.user_objects.object_graph import CACHED_FUNCTION, ObjectGraph
+from simdist.workloads.user_objects.object_state import ObjectState
 from simdist.workloads.workload import Footprint, Task, Workload
 
 _TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"
@@ -188,3 +193,35 @@ def _on_meta(x: Any, dtype: torch.dtype) -> Any:
     if not isinstance(x, Tensor):
         return x
     return x.to("meta", dtype) if x.is_floating_point() else x.to("meta")
+
+
+@contextmanager
+def discard_meta_leftovers(path: str) -> Iterator[None]:
+    """Import the model function at ``path``, and on exit forget what it or its file stored on the meta device.
+
+    A later run would otherwise be given a module without values.
+    """
+    return_objects()
+    imported = set(sys.modules)
+    function = resolve_callable(path, "model")
+    files = [name for name in sys.modules.keys() - imported if name.startswith(USER_MODULE_PREFIX)]
+    graph = ObjectGraph([function])
+    namespaces = {id(x.__globals__): x.__globals__ for x in graph.select(types.FunctionType) if not is_opaque(x)}
+    state = ObjectState([*graph.select((dict, list, types.CellType)), *namespaces.values()])
+    misses = {cached: cached.cache_info().misses for cached in graph.select(CACHED_FUNCTION)}
+    before = _find_meta_tensors([function])
+    try:
+        yield
+    finally:
+        if _find_meta_tensors([function]).keys() - before.keys():
+            state.restore()
+            for cached in (cached for cached, count in misses.items() if cached.cache_info().misses > count):
+                cached.cache_clear()
+        top_level = [x for name in files for key, x in vars(sys.modules[name]).items() if not key.startswith("__")]
+        if _find_meta_tensors(top_level):
+            for name in files:
+                del sys.modules[name]
+
+
+def _find_meta_tensors(roots: list[Any]) -> dict[int, Tensor]:
+    return {id(x): x for x in ObjectGraph(roots).select(Tensor) if x.is_meta}
