@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from string import Template
 
-from simdist.commands.method_template import METHODS, render_method
 from simdist.errors import InputError, suggest
 
 FILE = Path("scenario.py")
@@ -133,6 +133,24 @@ if __name__ == "__main__":
     simdist.main("run")
 ''')
 
+TEMPLATES = Path(__file__).with_name("method_templates")
+#: For each kind of method, its scenario key and the call that constructs it.
+METHODS = {
+    "compression": ("compression.replicas", "MyCompression()"),
+    "codec": ("wire.grads", "MyCodec()"),
+    "optimizer": ("optimizer", "MyOptimizer(lr=0.01)"),
+    "schedule": ("schedule", "MySchedule()"),
+}
+#: What ``script.txt`` uses.
+_SCRIPT_IMPORTS = """
+from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, StudySettings, TuningSettings
+from simdist.network import Star
+from simdist.optimizers import AdamW, OrthDion
+from simdist.testing import check_method
+from simdist.timing.overlap import Dataflow
+from simdist.workloads import ByteGPT
+"""
+
 
 def init_command(kind: str) -> None:
     """Write ``scenario.py``, or copy the examples or the documentation, into the current folder.
@@ -176,6 +194,33 @@ def init_method(kind: str) -> None:
     """Write ``method.py`` for a kind of method. Raise InputError if it is unknown or the file cannot be created."""
     _write_new_file(METHOD_FILE, render_method(kind))
     print(f"Wrote {METHOD_FILE}. Edit its class, then test it and compare it with: python {METHOD_FILE}")
+
+
+def render_method(kind: str) -> str:
+    """Return the source of ``method.py``: a class, its test and a comparison. Raise InputError for an unknown kind."""
+    kind = "compression" if kind == "compressor" else kind
+    if kind not in METHODS:
+        raise InputError(f"--method: got {kind!r}; expected one of {', '.join(METHODS)}.{suggest(kind, METHODS)}")
+    key, instance = METHODS[kind]
+    section, _, field = key.partition(".")
+    imports, _, definitions = (TEMPLATES / f"{kind}.txt").read_text(encoding="utf-8").partition("\n\n\n")
+    return Template((TEMPLATES / "script.txt").read_text(encoding="utf-8")).substitute(
+        kind=kind,
+        imports=_merge_imports(imports + _SCRIPT_IMPORTS),
+        definitions=definitions.strip(),
+        instance=instance,
+        key=key,
+        section=f'"{section}": {{"{field}": METHOD}}' if field else f'"{section}": METHOD',
+    )
+
+
+def _merge_imports(source: str) -> str:
+    """Return import statements with one sorted line for each module of simdist, after those of other libraries."""
+    names: dict[str, set[str]] = {}
+    for module, imported in re.findall(r"from (simdist\S*) import (.+)", source):
+        names.setdefault(module, set()).update(imported.split(", "))
+    lines = (f"from {module} import {', '.join(sorted(names[module]))}" for module in sorted(names))
+    return source.partition("from simdist")[0] + "\n".join(["import simdist", *lines])
 
 
 def find_examples() -> Path:

@@ -9,7 +9,7 @@ import torch
 
 import simdist
 from simdist.codecs import codec_named, payload_bytes
-from simdist.commands.method_template import render_method
+from simdist.commands.init_command import render_method
 from tests.codecs.noises import seeded
 
 

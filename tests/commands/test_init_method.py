@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from simdist.commands.method_template import METHODS, TEMPLATES
+from simdist.commands.init_command import METHODS, TEMPLATES
 from simdist.registry import load_file
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.testing import check_method

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import simdist
-from simdist.commands.method_template import render_method
+from simdist.commands.init_command import render_method
 from simdist.errors import InputError
 from simdist.files.import_trust import UntrustedCodeError
 from simdist.optimizers.muon import Muon
