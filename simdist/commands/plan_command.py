@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,23 +14,26 @@ from simdist.commands.plan_header import (
     list_measurement_advice,
     list_setup_lines,
 )
-from simdist.commands.plan_layout import choose_layouts
 from simdist.commands.plan_reduce_dtype import planner
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     describe_batch_split,
+    describe_rejections,
     describe_step,
     describe_unhelpful_sites,
+    format_options,
     summarize_plan,
 )
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
-from simdist.planner.core import RunEstimate, SimulatorCache
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.measured_speed import calibrate_plan
-from simdist.planner.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
+from simdist.planner.memory_fit import MAX_SLOWDOWN, MemoryFit, change_plan, fit_memory, plan_in_memory
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
@@ -49,6 +52,9 @@ from simdist.scenario.link_rates import explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
+
+#: See "Plans on GPUs" in docs/fidelity.md.
+_UNRELIABLE_WORKERS = 128
 
 
 def resolve_plan_scenarios(
@@ -113,15 +119,15 @@ def plan_command(
         return import_command(points, out, tokens)
     # A saved plan has the times that `simdist retime` gives it, to the bit.
     simulators = SimulatorCache(shortcuts=out is None)
-    plan = _make_estimator(points, simulators)
+    plan_point = _make_estimator(points, simulators)
     if out is None:
-        plans = {name: plan(name) for name in points}
+        plans = {name: plan_point(name) for name in points}
     elif len(points) == 1:
         with claim_folder(out, "plan") as claim, claim.initializing():
-            plans = {name: plan(name) for name in points}
+            plans = {name: plan_point(name) for name in points}
             write_plan(next(iter(plans.values())), out)
     else:
-        plans = _estimate_and_save(points, out, plan)
+        plans = _estimate_and_save(points, out, plan_point)
     labels = [estimate.scenario.label for estimate in plans.values()]
     titles = list(map(str, labels if all(labels) and len(set(labels)) == len(labels) else plans))
     if out is not None:
@@ -188,6 +194,44 @@ def plan_command(
     }
 
 
+@disable_full_gc(PLAN_THRESHOLD)
+def choose_layouts(points: Mapping[str, Scenario], given: Collection[str]) -> dict[str, dict[str, Any]]:
+    """Print the fastest layout of each scenario, and return its overrides by name.
+
+    Args:
+        given: the dotted keys that the user has set.
+    """
+    simulators = SimulatorCache()
+    layouts = {}
+    for name, scenario in points.items():
+        configured = plan(scenario, simulators)
+        search = LayoutSearch(scenario, given, simulators)
+        _, fit = search.plan_fastest(scenario, MAX_SLOWDOWN)
+        layouts[name] = fit.settings if fit.plan else {}
+        title = "Best layout" if len(points) == 1 else f"Best layout for {name}"
+        print(f"{title}: {_describe_layout_choice(fit, configured)}")
+        if scenario.workers >= _UNRELIABLE_WORKERS:
+            print(f"  From {_UNRELIABLE_WORKERS} GPUs on, plans order measured layouts poorly: time a few of them.")
+        for line in describe_rejections(fit.rejected or search.rejections.reasons):
+            print(f"  {line}")
+        if search.fixed:
+            print(f"  Kept as you set them: {', '.join(search.fixed)}.")
+    print("  Replicas and stages stay. Context parallelism and interleaved stages need `launch --shapes-only`.")
+    return layouts
+
+
+def _describe_layout_choice(fit: MemoryFit, configured: RunEstimate) -> str:
+    if fit.plan is None:
+        return "none fits in memory."
+    if fit.settings:
+        speedup = configured.count_days(1) / fit.plan.count_days(1)
+        caveat = "" if configured.memory.fits() else ", which does not fit in memory"
+        return f"{format_options(fit.settings)}\n  {speedup:.2f}x the throughput of your layout{caveat}."
+    if reason := explain_fixed_layout(configured.scenario, configured.memory.known):
+        return f"no other was tried, because {reason}."
+    return f"as configured. None found with room in memory is {MIN_GAIN - 1:.0%} faster."
+
+
 def _review_sites(scenario: Scenario, fit: MemoryFit, simulators: SimulatorCache) -> SubsetPlan | None:
     """Return the plan without the sites that are not worth including, if they are unequal and the scenario fits."""
     if fit.plan is None or not has_unequal_sites(scenario):
@@ -215,11 +259,11 @@ def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
 
 def _make_estimator(points: Mapping[str, Scenario], simulators: SimulatorCache) -> Callable[[str], RunEstimate]:
     """Return a function that takes a name in ``points`` and estimates that scenario, naming it in any error."""
-    plan = planner(points.values())
+    plan_scenario = planner(points.values())
 
     def planned(name: str) -> RunEstimate:
         try:
-            return plan(points[name], simulators)
+            return plan_scenario(points[name], simulators)
         except InputError as error:
             if len(points) == 1:
                 raise
@@ -229,7 +273,7 @@ def _make_estimator(points: Mapping[str, Scenario], simulators: SimulatorCache) 
 
 
 def _estimate_and_save(
-    points: Mapping[str, Scenario], out: Path, plan: Callable[[str], RunEstimate]
+    points: Mapping[str, Scenario], out: Path, plan_point: Callable[[str], RunEstimate]
 ) -> dict[str, RunEstimate]:
     """Estimate several scenarios and save each in its own subfolder, leaving existing subfolders unchanged.
 
@@ -250,7 +294,7 @@ def _estimate_and_save(
             first = next(iter(points.values()))
             write_text_atomically(out / "sweep.yaml", Sweep(name=f"{first.name}-plan", base=first).to_yaml())
         for name in points:
-            plans[name] = plan(name)
+            plans[name] = plan_point(name)
             try:
                 if is_vacant(out / name):
                     with atomic_folder(out / name) as folder:

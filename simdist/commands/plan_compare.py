@@ -15,7 +15,6 @@ from rich.table import Column, Table
 
 from simdist.commands.plan_conditions import describe_conditions, describe_margin, describe_reversals
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
-from simdist.commands.plan_page import write_ranking_page
 from simdist.commands.plan_quick_answer import QuickAnswer
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
@@ -39,12 +38,13 @@ from simdist.planner.candidates import BASELINE, LABELS
 from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import Crossover, find_crossover, find_margin
 from simdist.planner.headline import compare_with_one_site, state_fastest
-from simdist.planner.latency_curves import start_latency_curves
+from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, start_latency_curves
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import rank_fit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.ranking import (
+    CURVE_FACTORS,
     DEFAULT_UTILIZATION,
     ONE_SITE,
     OWN_METHOD,
@@ -59,9 +59,11 @@ from simdist.planner.site_selection import has_unequal_sites
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.conditions import summarize_differences
 from simdist.results.compare.margins import export_margin
+from simdist.results.compare.real_size import DEFAULT_TOKENS
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
+from simdist.results.reporting.template_loader import load_template
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
@@ -470,3 +472,52 @@ def _list_notes(ranking: Ranking) -> list[str]:
     if scenario.mesh.replicas == 1:
         notes.append("Methods that reduce the traffic between replicas need --sites or --set mesh.replicas=N.")
     return notes
+
+
+def write_ranking_page(
+    ranking: Ranking,
+    rows: Sequence[tuple[str, RankedMethod, Mapping[float, Sequence[float]]]],
+    path: Path,
+    tokens: float | None,
+    headline: Sequence[str],
+    notes: Sequence[str],
+) -> None:
+    """Write the ranking as a self-contained page, with sliders for the slow links' bandwidth and latency.
+
+    Args:
+        rows: each method to show, with its name and its step times by latency factor.
+        headline, notes: the printed lines on the given link, which the page shows below its table.
+    """
+    scenario = ranking.scenario
+    budget = tokens or DEFAULT_TOKENS
+    rate, latency = find_slow_link(scenario)
+    upload, is_upload = find_slowest_rate(scenario)
+    latencies = list_latency_factors(scenario)
+    methods = [
+        {
+            "name": name,
+            "options": "" if method is ranking.one_site else format_options(method.settings),
+            "competes": not method.candidate.is_large_batch,
+            "memory": round_size(method.plan.memory.reserved()),
+            "days_per_second": method.plan.count_days(budget) / method.plan.step_seconds,
+            "seconds": [times[factor] for factor in latencies],
+        }
+        for name, method, times in rows
+    ]
+    data = {
+        "methods": methods,
+        "bandwidths": [_describe_rates(rate, upload if is_upload else None, factor) for factor in CURVE_FACTORS],
+        "latencies": [format_time(float(f"{latency * factor:.3g}")) for factor in latencies],
+        "given": [CURVE_FACTORS.index(1.0), latencies.index(1.0)],
+        "budget": f"{format_count(budget)} {ranking.baseline.counted[1]}",
+    }
+    values = {"title": scenario.name, "headline": headline, "notes": notes, "tolerance": TOLERANCE}
+    notices = [difference.describe("--set") for difference in ranking.differences]
+    notices += [f"On your link: {line}" for line in describe_reversals(ranking)]
+    write_text_atomically(path, load_template("ranking.html.j2").render(data=data, notices=notices, **values))
+
+
+def _describe_rates(download: float, upload: float | None, factor: float) -> str:
+    """Return the rates of a link that is ``factor`` times as fast, with their directions if the upload is slower."""
+    down = format_rate(float(f"{download * factor:.3g}"))
+    return down if upload is None else f"{down} down, {format_rate(float(f'{upload * factor:.3g}'))} up"
