@@ -1,4 +1,4 @@
-"""Loading of run folders, including their re-simulations on other networks (retimings).
+"""Discovery and loading of run folders, including their re-simulations on other networks (retimings).
 
 Columns are NumPy arrays with one value per recorded step, and NaN where a value was not measured. Simulated time is
 always kept separate from wall-clock time.
@@ -6,12 +6,13 @@ always kept separate from wall-clock time.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import groupby
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 import pyarrow
@@ -21,10 +22,6 @@ from simdist.compat.scenarios import infer_release, pin_bucket_order, upgrade_st
 from simdist.errors import InputError
 from simdist.files.folder_format import check_folder
 from simdist.results.io.repetition import get_repetition
-from simdist.results.io.run_discovery import TUNING_FILE as TUNING_FILE
-from simdist.results.io.run_discovery import explain_missing_run
-from simdist.results.io.run_discovery import find_result_folders as find_result_folders
-from simdist.results.io.run_discovery import find_unfinished as find_unfinished
 from simdist.results.io.schemas import (
     Column,
     Environment,
@@ -35,6 +32,7 @@ from simdist.results.io.schemas import (
     read_json,
     read_numeric_column,
     read_steps,
+    read_summary,
     read_table,
     read_yaml,
 )
@@ -43,6 +41,9 @@ from simdist.results.steady_steps import TRAFFIC_COLUMNS, SteadySteps, find_stea
 from simdist.units import parse_rate
 
 StepColumns: TypeAlias = "Mapping[str, Column]"
+
+#: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
+TUNING_FILE = "tuning.json"
 
 
 @dataclass(frozen=True, eq=False)
@@ -316,6 +317,51 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
         sort_key = sweep_sort_key(parent)
         runs += sorted([read_run(folder) for _, folder in siblings], key=lambda run: sort_key(run.scenario))
     return label_found_runs(align_runs(runs))
+
+
+def find_unfinished(paths: Sequence[Path]) -> list[Path]:
+    """Return the run folders below ``paths`` that have no results: stopped, failed or still running."""
+    return [folder for path in paths for folder, kind in find_result_folders(path) if kind == "unfinished"]
+
+
+def find_result_folders(path: Path) -> list[tuple[Path, Literal["finished", "unfinished", "tuning"]]]:
+    """Return (folder, kind) for each run folder and tuning folder at or below ``path``.
+
+    The search does not descend into run folders. It descends into a tuning folder only if that is ``path`` itself,
+    because tuning trials are not results of a study.
+    """
+    found: list[tuple[Path, Literal["finished", "unfinished", "tuning"]]] = []
+    for name, subfolders, files in os.walk(path):
+        folder = Path(name)
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))  # skip hidden temporary folders
+        if "scenario.yaml" in files:
+            # An unreadable summary counts as finished, so that loading reports the error.
+            finished = "summary.json" in files and read_summary(folder).get("steps", True)
+            found.append((folder, "finished" if finished else "unfinished"))
+            subfolders.clear()
+        elif TUNING_FILE in files:
+            found.append((folder, "tuning"))
+            if folder != path:
+                subfolders.clear()
+    return found
+
+
+def explain_missing_run(path: Path) -> str:
+    """Return the error message for a path without a finished run."""
+    expected = "expected a run folder (with scenario.yaml and summary.json) or a folder of runs"
+    if not path.exists():
+        return f"{path} does not exist; {expected}, as written by `simdist run` and `simdist sweep`"
+    if not path.is_dir():
+        return f"{path} is a file; {expected}" + (
+            f": use {str(path.parent)!r}" if (path.parent / "summary.json").exists() else ""
+        )
+    if open_runs := find_unfinished([path]):
+        return f"{path} holds no finished run: {open_runs[0]} has no summary.json with a step yet; {expected}"
+    if trials := [folder for folder, kind in find_result_folders(path) if kind == "tuning"]:
+        return f"{path} holds only tuning trials; to compare them, use {str(trials[0])!r}"
+    if path.parent.name == "retimed":
+        return f"{path} is a retiming of a run; {expected}: use {str(path.parent.parent)!r}"
+    return f"{path} holds no run; {expected}"
 
 
 def label_found_runs(runs: Sequence[Run]) -> list[Run]:
