@@ -48,6 +48,7 @@ from simdist.results.summary_tables.baseline import baseline_table
 from simdist.results.summary_tables.bottlenecks import build_bottleneck_table, describe_bottlenecks
 from simdist.results.summary_tables.budgets import build_budget_table, build_loss_in_time_table
 from simdist.results.summary_tables.comparison import (
+    build_condition_table,
     describe_one_site,
     mark_near_misses,
     method_table,
@@ -57,7 +58,6 @@ from simdist.results.summary_tables.comparison import (
     tuning_table,
     winners_table,
 )
-from simdist.results.summary_tables.conditions import build_condition_table
 from simdist.results.summary_tables.ladder import build_ladder_table, describe_order, export_by_rung, stack_tables
 from simdist.results.summary_tables.partition import partition_table
 from simdist.results.summary_tables.runs import run_table

@@ -1,4 +1,4 @@
-"""Comparison tables: the best method by criterion, results by method, and tuning trials."""
+"""Comparison tables: unequal conditions, the best method by criterion, results by method, and tuning trials."""
 
 from __future__ import annotations
 
@@ -52,6 +52,19 @@ def describe_one_site(comparison: Comparison) -> str:
     if missed and alone.pays_from != rates[0]:
         text += f" (not counting {join_labels(missed, limit=2)}, which might reach it with more steps)"
     return text
+
+
+def build_condition_table(comparison: Comparison) -> Table:
+    """Return a row per unequal quantity and method; empty if the methods are compared alike."""
+    rows = [
+        [difference.condition.name, quantity, label, value]
+        for difference in comparison.data.differences
+        for quantity, by_label in difference.values.items()
+        for label, value in by_label.items()
+    ]
+    note = "\n".join(difference.state_remedy() for difference in comparison.data.differences)
+    header = ["condition", "quantity", "method", "value"]
+    return Table("conditions", "Conditions that differ between the methods", header, rows, note)
 
 
 def winners_table(comparison: Comparison) -> Table:
