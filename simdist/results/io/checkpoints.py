@@ -302,7 +302,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     if not path.is_file():
         raise CorruptCheckpointError(f"it is corrupt: {_MANIFEST} is missing")
     try:
-        manifest: Any = json.loads(path.read_text(encoding="utf-8"))
+        manifest: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
         if (format := manifest["format"]) in _READABLE_FORMATS:
             manifest = upgrade_manifest(manifest, folder)
             for key, kind in _MANIFEST_TYPES.items():
@@ -319,8 +319,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "
             "wrote it. Nothing was changed; resume with the version in environment.json, or rerun the scenario"
         )
-    result: dict[str, Any] = manifest
-    return result
+    return manifest
 
 
 _MANIFEST_TYPES: dict[str, type] = {"step": int, "wall_seconds": float, "workers": list}
