@@ -82,7 +82,10 @@ class Settings(BaseModel):
 
 
 def validate_stored_fields(settings: type[Settings], section: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return some fields of a stored scenario's ``section``, each validated by itself, or raise InputError."""
+    """Validate and return ``values``, which were read from the section ``section`` of a saved run's configuration.
+
+    Each value is checked on its own against the same-named field of ``settings``. Raises InputError if one is invalid.
+    """
     validated = {}
     for key, value in values.items():
         try:

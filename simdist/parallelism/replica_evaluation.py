@@ -50,7 +50,7 @@ class ReplicaEvaluation:
         return await self.score(worker, await self.parameters(worker, state), state.buffers)
 
     async def loss_of(self, worker: Worker, params: Values, buffers: Values) -> Tensor:
-        """Return the validation loss of full parameters that are identical on all workers, at no simulated cost."""
+        """Return the validation loss, at no simulated cost. All workers must pass the same unsharded ``params``."""
         loss: Tensor = (await self.score(worker, params, buffers))["val_loss"]
         return loss
 

@@ -1,9 +1,9 @@
 """The collectives of tensor parallelism, simulated on meta tensors for a model split as in :class:`TensorSplit`.
 
-A worker's part of the model is an ordinary task, which is sharded, reduced and updated like any other. This module adds
-the communication within the tensor-parallel group. Activations are sent unencoded, in the compute dtype. The
-collectives of a segment (an uninterrupted piece of an FSDP unit's pass) are recorded after its computation. They block,
-so their position within the segment does not change its duration.
+Each rank's slice of the model is sharded, reduced and updated as if it were a whole model. This module adds the
+communication within the tensor-parallel group. Activations are sent unencoded, in the compute dtype. A real layer
+alternates between computation and collectives, whereas here all of its collectives follow its computation. They are
+blocking, so the total time is the same.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ async def sum_squared_norm(job: Job) -> None:
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
     """Return the tensor-parallel collectives to simulate for ``segment``, a part of an FSDP unit's computation.
 
-    Each item lists the forward and backward collectives of one segment of the model; a pipeline stage can merge several
-    into ``segment``. The list is empty without tensor parallelism.
+    The list has one item, with forward and backward collectives, for each model part (such as a transformer block) that
+    ``segment`` covers. Only in a pipeline can there be several. The list is empty without tensor parallelism.
     """
     if job.task.tensor_split is None or segment.stretch is None:
         return []

@@ -141,12 +141,12 @@ class UnitLayout:
     Attributes:
         groups: The flat all-gather buffers: one for all parameters, or separate ones for matrices and vectors.
             Under expert parallelism, experts have their own.
-        buffers: The flat gradient buffers. With sharding there is one per group. Without it, parameters that are
-            all-reduced over replicas are also packed separately from those that the optimizer synchronizes.
+        buffers: The parameters in each flat gradient buffer, divided as in ``groups``. In an unsharded model, gradients
+            that DDP all-reduces never share a buffer with those that the optimizer synchronizes itself.
         regather: Whether the unit is resharded after forward and gathered again for backward.
         differentiated: Whether the unit has a backward pass.
         root: Whether this is the root unit.
-        again: Fraction of the forward FLOPs that each activation checkpointing mode recomputes.
+        again: The fraction of forward FLOPs recomputed in backward, with one field per activation checkpointing mode.
     """
 
     name: str

@@ -1,7 +1,9 @@
-"""Finds how many same-shape parameters an optimizer must update together, which limits its overlap with backward.
+"""Finds how many gradients an optimizer needs before it can start updating, which limits its overlap with backward.
 
+Adam needs one, whereas an optimizer that normalizes over a group of same-shape parameters needs all of the group's.
 Built-in optimizers, and classes that set ``count_smallest_batch`` or ``elementwise``, are trusted to state the number.
-Any other subclass may have changed the update, so the number it inherits is verified on small random matrices.
+Any other subclass may have changed the update, so it is run on small random matrices to check that perturbing some of
+them leaves the updates of the others unchanged.
 """
 
 from __future__ import annotations
@@ -37,9 +39,10 @@ class SmallestBatch(NamedTuple):
 
 
 def are_independent(trial: Trial, size: int) -> bool:
-    """Return whether an optimizer's update of each ``size`` parameters stays the same when the others are perturbed.
+    """Return whether an optimizer updates consecutive groups of ``size`` parameters independently of each other.
 
-    ``trial`` holds the optimizer and a small batch of random parameters to test it on.
+    ``trial`` holds the optimizer and small random parameters to test it on. Each group's update must stay the same when
+    the other groups are perturbed.
     """
     names = trial.stack.names
     whole = trial.run().updates
@@ -53,7 +56,10 @@ def are_independent(trial: Trial, size: int) -> bool:
 
 
 def _disturb_others(kept: Collection[str], factor: float, name: str, x: Tensor) -> Tensor:
-    """Return parameter ``name``'s tensor ``x`` as is if ``name`` is in ``kept``, else scrambled and scaled."""
+    """Perturb parameter ``name``'s tensor ``x``, to test whether that affects the updates of the parameters ``kept``.
+
+    Returns ``x`` itself if ``name`` is in ``kept``. Otherwise, ``factor`` scales the perturbed tensor.
+    """
     return x if name in kept else factor * x.flip(-1) / torch.arange(1, x.shape[-1] + 1)
 
 
@@ -75,7 +81,8 @@ def are_divisible(trial: Trial, size: int) -> bool:
 def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> SmallestBatch:
     """Return the smallest number of parameters of the group ``a`` that its optimizer can update without the others.
 
-    A number that a user's optimizer only inherits is checked with ``test``; if that fails, the whole group is needed.
+    Optimizers state this number in ``count_smallest_batch``. If a user's subclass inherits that method, the number may
+    be wrong, so ``test`` checks it. If the check fails, the result is the size of the whole group.
     """
     count = a.count_smallest_batch()
     if count >= len(a.parameters) or declares(a.rule, "count_smallest_batch") or declares(a.rule, "elementwise"):
@@ -91,9 +98,10 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Return ``test(trial, size)``; the trial runs optimizer ``rule`` on small random versions of a parameter group.
+    """Return whether the optimizer ``rule`` can update the parameter group ``stack``, ``size`` parameters at a time.
 
-    ``stack`` is the group, updated ``size`` parameters at a time. Returns None if ``rule`` cannot run on small tensors.
+    ``test``, such as :func:`are_independent`, decides this by running the optimizer on small random tensors in place of
+    the parameters. Returns None if the optimizer cannot run on small tensors.
     """
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))

@@ -77,7 +77,8 @@ async def _interleave(
 def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
     """Choose which ``waiting`` coroutines (index -> awaited operations) run next, delaying cross-replica collectives.
 
-    Those that await other collectives go first, and then those that await no collective.
+    Returns the first non-empty set of these: coroutines whose collectives are all on mesh axes other than ``replicas``,
+    coroutines that await no collective, and all the rest.
     """
 
     def rank(wave: Wave) -> int:
@@ -89,7 +90,10 @@ def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
 
 
 def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Filter ``waiting`` (coroutine index -> awaited operations) to the first coroutine to use each process group."""
+    """Choose which ``waiting`` coroutines (index -> awaited operations) run next, at most one per process group.
+
+    They are considered in order. One is left out if any group that it needs is used by one already chosen.
+    """
     busy: set[str] = set()
     chosen = {}
     for i, wave in waiting.items():

@@ -1,6 +1,8 @@
-"""Passes the options for exchanges between data-parallel replicas to the engines, compressors and optimizers.
+"""Passes two options for averaging across data-parallel replicas to the engines, compressors and optimizers.
 
-The options are in the metadata (``Label``) of each of a worker's collectives, so no training loop needs to know them.
+``one_hop`` makes two replicas swap whole tensors instead of running an all-reduce. ``sends_padding`` also sends the
+zero matrices that pad a batch of weights to divide evenly among ranks. Both are in the metadata (``Label``) of each of
+a worker's collectives, so no training loop needs to know them.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from simdist.program.worker import Worker
 
 
 class ExchangeOptionsProgram(ProgramWrapper):
-    """Wraps a training program to apply ``options``, such as sending padding, to its collectives between replicas."""
+    """Wraps a training loop so that ``options`` apply to all of its collectives between data-parallel replicas."""
 
     def __init__(self, program: Program, options: ExchangeOptions) -> None:
         self._program = program

@@ -56,7 +56,7 @@ class Axis:
 
     @property
     def one_hop(self) -> bool:
-        """Whether this is a group of two replicas that average by swapping whole tensors instead of an all-reduce."""
+        """Whether this process group has two replicas that swap whole tensors instead of running an all-reduce."""
         return takes_one_hop(self, self.label)
 
     def _label(self, part: str, wire: Wire | None) -> Label:
@@ -175,7 +175,10 @@ _ONE_STAGE = Axis("stages", 1, 0, lambda x, dim: x)
 
 @dataclass(frozen=True, eq=False)
 class Mesh:
-    """One worker's process groups, by mesh axis. In a pipeline, ``workers`` spans only the worker's own stage."""
+    """One worker's process groups: ``replicas`` for DDP, ``shards`` for FSDP and ``stages`` for pipeline parallelism.
+
+    ``workers`` is the group of all ranks or, in a pipeline, of all ranks in this worker's stage.
+    """
 
     replicas: Axis
     shards: Axis

@@ -118,7 +118,10 @@ class MeshShape:
         return range(first, first + size * stride, stride)
 
     def list_members(self, axis: str, worker: int) -> Sequence[int]:
-        """Return the global ranks in ``worker``'s process group ``axis``, a mesh axis or a subset of its replicas.
+        """Return the global ranks in ``worker``'s process group named ``axis``.
+
+        The name is a mesh axis, or ``workers`` for all ranks. A suffix such as ``[0,2]`` keeps only the ranks that
+        belong to data-parallel replicas 0 and 2.
 
         >>> MeshShape(3, 2).list_members("replicas[0,2]", 5), MeshShape(3, 2).list_members("workers[0,2]", 5)
         ([1, 5], [0, 1, 4, 5])

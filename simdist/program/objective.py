@@ -120,7 +120,10 @@ class Objective:
         return self.trained is None or name in self.trained
 
     def override(self, **fields: Any) -> Objective:
-        """Return a copy with the dataclass ``fields`` replaced, whose loss is always computed one worker at a time."""
+        """Return a copy with the given dataclass ``fields`` replaced.
+
+        The copy disables batching several simulated workers into one pass, which may be wrong for a changed loss.
+        """
         return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 
 

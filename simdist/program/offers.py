@@ -1,7 +1,9 @@
-"""Speedups of the simulation in which a worker asks its execution engine to do work once for many workers.
+"""Speeds up the simulation by letting a worker ask the execution engine to do work once for many workers.
 
-Such a request (an *offer*) takes no simulated time and is not recorded. If the engine declines, the worker does the
-work itself. Only workers that advance independently make offers; engines for synchronous runs already share such work.
+The work is a forward and backward pass, a whole training step, or a function call on meta tensors. Such a request (an
+*offer*) takes no simulated time and is not recorded. If the engine declines, the worker does the work itself. Offers
+are made only when workers can run different operations, as in federated or asynchronous training; engines for
+synchronous runs already share such work.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ class GradientCall(Offer):
 class StepCall(GradientCall):
     """A request to the engine to run one worker's training step in a batch with other workers', to simulate faster.
 
-    The step is ``train(worker, state, step)``, with one forward and backward pass of the loss ``objective`` on an
-    unsharded model. The parameters come from ``state``; only the shapes and dtypes of ``params`` matter. Scalar tensors
-    in ``state`` must be equal on all workers that request the same step. A worker requests at most one step.
+    The engine runs ``train(worker, state, step)``, which must do one forward and backward pass of the loss
+    ``objective`` on the unsharded parameters in ``state``. ``params`` only tells the engine their shapes and dtypes.
+    Scalar tensors in ``state`` must be equal on all workers that request the same step. A worker may make this request
+    at most once per training step.
     """
 
     train: Callable[..., Coroutine[Any, Any, Any]]
@@ -57,8 +60,8 @@ class StepCall(GradientCall):
 class StepResult(NamedTuple):
     """One worker's result of a training step that the engine ran in a batch with other workers.
 
-    ``state`` is the new training state and ``report`` the metrics. ``waves`` lists the step's computations, in groups
-    that run concurrently, whose time the worker has yet to simulate.
+    ``state`` is the new training state and ``report`` the metrics. The worker must still simulate the time of the
+    computations in ``waves``. The tuples run one after another, and the computations within a tuple run concurrently.
     """
 
     state: Any

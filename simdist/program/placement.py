@@ -27,7 +27,10 @@ class Placement(NamedTuple):
         return tuple(n * self.tensor if dim == self.tensor_dim else n for dim, n in enumerate(shape, -len(shape)))
 
     def make_tensor_axis(self, worker: Worker) -> Axis:
-        """Return the parameter's tensor-parallel process group as seen by rank 0, with ``worker``'s logging label."""
+        """Return the parameter's tensor-parallel process group, whose collectives are logged like ``worker``'s own.
+
+        The group rank is always 0: all ranks send the same shapes, so rank 0 stands for all of them.
+        """
         return Axis.from_rank("tensor", self.tensor, 0, worker.mesh.workers.label)
 
     def restrict_mesh(self, mesh: MeshShape) -> MeshShape:

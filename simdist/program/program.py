@@ -40,8 +40,9 @@ class Program(ABC):
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
         """Run step ``step`` (starting at 1) and return the new state and the metrics to report.
 
-        Each column of ``steps.parquet`` is the mean of the values that the workers report for a step. If values
-        depend on message timing, as with an asynchronous server, only one worker reports; each report is one row.
+        Each column of ``steps.parquet`` is the mean of the values that the workers report for a step. If results depend
+        on message timing, each non-empty report becomes a row of its own instead. In that case, return metrics on one
+        worker of your choice, such as the parameter server, and ``{}`` on the others.
         """
 
     @abstractmethod
@@ -57,7 +58,10 @@ class Program(ABC):
         """Allow ``step`` to overwrite the workers' states in place, unless ``donation`` is None. A no-op by default."""
 
     def select_final_group(self, worker: Worker) -> Worker:
-        """Return ``worker`` with its process groups narrowed to the ranks that return the final model's parameters."""
+        """Return ``worker`` with its process groups narrowed to the ranks that hold the model at the end of training.
+
+        By default that is all ranks. With a parameter server, for example, it is only the server.
+        """
         return worker
 
     def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
@@ -76,12 +80,18 @@ class Program(ABC):
 
 
 class ProgramWrapper(Program):
-    """Base class for programs that delegate to another one, which by default may not update its state in place."""
+    """Base class for wrappers that delegate to a :class:`Program`, the training loop that each rank runs.
+
+    The wrapped loop is allowed to update its state in place only if a subclass forwards :meth:`accept_donation` to it.
+    """
 
     _program: Program
 
     def _enter(self, worker: Worker) -> tuple[Program, Worker]:
-        """Return the program that ``worker`` runs, and the worker as that program sees it."""
+        """Return the training loop to delegate to, and the worker to pass to it.
+
+        A subclass may return a modified copy of ``worker``, such as one that sees only its own pipeline stage.
+        """
         return self._program, worker
 
     async def start(self, worker: Worker) -> Any:

@@ -32,7 +32,8 @@ class NotComparableError(Exception):
 def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
     """Return a hashable key of the nested ``value``, in which each tensor is replaced by its shape and dtype.
 
-    Non-meta tensors' contents are appended to ``values``. Over 256 elements or unknown types raise NotComparableError.
+    The contents of non-meta tensors are appended to ``values``. Raises NotComparableError if any one of those tensors
+    has over 256 elements, or if ``value`` contains an unsupported type.
     """
     if isinstance(value, Tensor):
         if not value.is_meta:
@@ -71,11 +72,13 @@ class _IterationStart(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class RepeatOffer(Offer):
-    """A request in a dry run (on meta tensors) to skip ``count`` loop iterations and log copies of the previous one.
+    """A worker's request that the engine skip ``count`` loop iterations of a dry run (on meta tensors).
+
+    If the engine accepts, it logs a copy of the previous iteration's operations for each skipped one.
 
     Attributes:
         state: A cache key of the values that are carried into the next iteration.
-        starts: The length of the worker's operation log, and ``state``, at the start of each earlier iteration.
+        starts: One pair per earlier iteration, taken at its start: (length of the worker's operation log, ``state``).
     """
 
     count: int
@@ -109,10 +112,11 @@ class RepeatedLoop:
         self._skipped = 0
 
     async def skips(self, remaining: int, state: Any = None) -> bool:
-        """Return whether a dry run may skip this loop iteration, because a copy of an earlier one was logged for it.
+        """Return whether the caller should skip this loop iteration, which happens only in a dry run (on meta tensors).
 
-        ``remaining`` counts the iterations, from this one on, that issue the same operations as the previous one.
-        ``state`` has the tensors and plain values that are carried into this iteration.
+        This method logs a copy of the last executed iteration's operations for each skipped one. ``remaining`` is the
+        most that may be skipped: 7 means that this iteration and the next six repeat the one that just ended. ``state``
+        has the tensors and plain values that are carried into this iteration.
         """
         if self._offers and not self._skipped and remaining > 0:
             summary = summarize_state(state)

@@ -34,8 +34,9 @@ class Worker:
         count: Total number of workers (the world size).
         mesh: The worker's process groups, by mesh axis (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
-        dealer: The FSDP process group, if :meth:`with_whole_matrices` has set ``mesh.shards`` to size one; else None.
-        peers: The global rank of each peer index that :meth:`send` and :meth:`receive` take, or None if they are equal.
+        dealer: The FSDP process group while its ranks each update different whole matrices, such as MoE experts, and
+            ``mesh.shards`` is therefore set to size one (see :meth:`with_whole_matrices`). Otherwise None.
+        peers: Maps the ranks passed to :meth:`send` and :meth:`receive` to global ranks. None if they are global ranks.
         pipeline: The global rank of this worker's counterpart in each pipeline stage. Set by :meth:`within_stage`.
     """
 
@@ -69,7 +70,7 @@ class Worker:
 
     @property
     def scope(self) -> Scope | None:
-        """The parameters that this worker's operations work on, which tell the time simulation when those can start.
+        """The parameters that this worker's operations depend on, used to simulate overlap with backward.
 
         An operation waits only for the gradients of these parameters and earlier work on them; with None, for all work.
         """
@@ -112,9 +113,10 @@ class Worker:
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Select this rank's entries of ``x``, whose dimension ``dim`` (negative) has one entry per weight matrix.
+        """Select the entries of ``x`` that belong to the weight matrices that this rank holds.
 
-        Returns all of ``x`` unless FSDP ranks hold different whole matrices (see :meth:`with_whole_matrices`).
+        ``x`` has one entry per matrix along ``dim``, which must be a negative index. Returns all of ``x`` unless FSDP
+        ranks hold different whole matrices, such as MoE experts (see :meth:`with_whole_matrices`).
         """
         return x if self.dealer is None else self.dealer.share(x, dim)
 
@@ -250,7 +252,7 @@ class Worker:
         ``transfer`` is a call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``, and ``tag`` tells
         concurrent transfers apart. ``await handle.wait()`` returns the result once it has arrived in simulated time, in
         this or a later step. Transfers run in the order of issue; their encoding and decoding time is charged
-        immediately. The schedule must be ``timeless``: its results must not depend on simulated time.
+        immediately. The training method's results must not depend on simulated time (``Schedule.timeless = True``).
         """
         return await begin_transfer(transfer, tag)
 

@@ -25,16 +25,18 @@ class Gradients(Protocol):
     """The gradients, loss and model buffers from one worker's backward pass, which may be computed lazily."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
-        """Return the gradients flattened into one tensor by ``pack``, or a lazy placeholder to pass to a collective.
+        """Return the gradients flattened into one tensor by ``pack``.
 
-        ``use`` is the reduction that the tensor will enter, or ``"own"`` if per-worker values are needed. It is only a
-        hint, with which an engine that batches workers saves memory by summing gradients as it computes them.
+        An engine that batches workers returns a lazy placeholder instead, to pass to a collective. ``use`` is only a
+        hint, with which such an engine saves memory by summing gradients as it computes them. Pass the ``Reduce`` or
+        ``ReduceScatter`` object that describes the upcoming collective, or ``"own"`` if per-worker values are needed.
         """
 
     def loss(self) -> Any:
-        """Return this worker's training loss, in at least float32, or a lazy placeholder to pass to a collective.
+        """Return this worker's training loss, in at least float32.
 
-        If unused parameters are tracked, it is a vector: the loss, then a 1 or 0 for whether each got a gradient.
+        An engine that batches workers returns a lazy placeholder instead, to pass to a collective. If the objective has
+        ``tracked_params``, the value is a vector: the loss, then 1 or 0 for whether each of those got a gradient.
         """
 
     def buffers(self) -> Params:
@@ -68,7 +70,10 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
-        """Return ``params`` without the leading size-1 replica and shard dimensions added if workers run as a batch."""
+        """Return ``params``, which must be equal on all workers, in the shapes that the model uses.
+
+        An engine that stacks all workers into one tensor stores them as ``[1, 1, *shape]``; this drops the two ones.
+        """
 
     @abstractmethod
     def own_bytes(self, x: Tensor) -> int:
@@ -102,7 +107,7 @@ class WorkerOps(ABC):
         raise ProgramError("this engine cannot reassign batches; expected a schedule with uniform = False")
 
     def renumber(self, index: int, count: int) -> WorkerOps:
-        """Return a ``WorkerOps`` that acts as rank ``index`` with world size ``count``, within one pipeline stage."""
+        """Return a copy of this object that acts as rank ``index`` of its pipeline stage's ``count`` ranks."""
         raise ProgramError("this engine cannot run pipeline stages; expected workers that are not in lockstep")
 
     def split_evaluation(self, rank: int, count: int) -> WorkerOps:

@@ -146,9 +146,10 @@ class RunCheckpointer:
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
 
     def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:
-        """Return the checkpoint to resume from if a new total step count moves the final learning-rate decay.
+        """Return the checkpoint to resume from, going back if a new total step count changes past learning rates.
 
-        If ``latest`` conflicts with the new schedule, this is an earlier checkpoint if one fits, otherwise ``latest``.
+        For example, with a decay over the last 20% of steps, extending a run from 100 to 200 steps needs a checkpoint
+        from before the old decay began. Returns ``latest`` if it is still valid, or if no earlier checkpoint is.
         """
         scenario = self._scenario
         moved = scenario.lr_schedule.decay_fraction is not None and latest.scenario["steps"] != scenario.steps

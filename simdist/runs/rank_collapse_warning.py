@@ -24,9 +24,10 @@ class RankMonitor:
         self._streaks: dict[str, tuple[int, int]] = {}
 
     def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Return one step's optimizer diagnostics, ``rows``, without those that report a rank-deficient update.
+        """Check one step's optimizer diagnostics for rank-deficient updates, and return the ``rows`` to log.
 
-        Warns, once per run, when the same weight matrix has been reported for ``PATIENCE`` consecutive updates.
+        Rows that report such an update are meant only for this monitor, so they are dropped. Warns, once per run, when
+        the same weight matrix has been reported for ``PATIENCE`` consecutive updates.
         """
         for row in rows:
             if RANK_LOSS in row and not self._warned:

@@ -133,9 +133,10 @@ class Session:
         self.progress.log(news)
 
     def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
-        """Record in ``environment.json`` the machines on which the engine ``holder`` runs steps after ``after_step``.
+        """Record in ``environment.json`` which machines run the steps after ``after_step``. ``holder`` is the engine.
 
-        If they round floats differently, warn, or raise InputError if ``engine.other_arithmetic`` is ``refuse``.
+        Warns if the machines round floats differently from each other or from those that ran the earlier steps. Raises
+        InputError instead if ``engine.other_arithmetic`` is ``refuse``.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()

@@ -224,9 +224,11 @@ class Scenario(Settings):
     def computes_in(self) -> MatmulDtype:
         """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
-        This is ``precision.param_dtype`` if set. Otherwise it is the dtype in which FSDP all-gathers parameters
-        (``wire.params``) if that is narrower than the ``dtype`` setting, and ``dtype`` in all other cases, including
-        when ``wire.params`` only encodes the models that unsharded replicas exchange.
+        This is ``precision.param_dtype`` if set. Otherwise it is the narrower of ``dtype`` and ``wire.params``, the
+        dtype in which FSDP all-gathers parameters.
+
+        ``wire.params`` is ignored if the model is unsharded and replicas send each other their weights, as with a
+        parameter server, because it then applies only to those messages.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype

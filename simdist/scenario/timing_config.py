@@ -54,20 +54,20 @@ class MeshSettings(Settings):
             step unless this is true.
         gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
             pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
-            together after the backward pass, crossing the slow links once. Null selects ``once`` if the optimizer
-            synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP only shards) or
-            shards compress whole matrices together, and ``by_unit`` otherwise.
+            together after the backward pass, crossing the slow links once. Null selects ``by_unit``, with two
+            exceptions: the optimizer synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP
+            only shards), or the gradient compressor needs collectives between shards (``matrices: whole``).
         matrix_batches: how a matrix optimizer batches its work. Null processes all matrices at once and sends their
-            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
-            batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches
-            in flight (like Dion in microsoft/dion).
+            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). With ``owners``, if n
+            workers divide the optimizer's work, each batch has n equally shaped matrices, and three batches are in
+            flight (like Dion in microsoft/dion).
         send_padding: whether replicas also exchange padding, as in microsoft/dion. Each stack of equally shaped
             matrices is padded with all-zero ones to a multiple of the number of workers that compute its updates. Null
             sends the padding only with ``matrix_batches: owners``.
         one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
             all-reduce, and waits for the link's latency once instead of twice. No result is sent back, so a quantizer
-            rounds only once, and unsharded replicas each orthonormalize every low-rank factor. It has no effect with
-            more than two replicas.
+            rounds only once. With a low-rank optimizer such as Dion and no sharding, both replicas then orthonormalize
+            all factors, instead of half each. It has no effect with more than two replicas.
         shard_dim: the dimension along which parameters are sharded. Null uses dimension 0 and pads it to a multiple of
             ``shards``, as FSDP2 does. ``auto`` uses the dimension with the least padding for parameters that would
             otherwise be over 10 % larger, such as fewer experts than shards (like ``Shard(1)`` in torchtitan).

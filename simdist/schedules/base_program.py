@@ -19,9 +19,10 @@ from simdist.program.program import Donation, Program, Report
 class ReplicaProgram(Program):
     """Base class for a rank's training loop: each step trains its model replica, synchronizes, and validates if due.
 
-    ``job`` holds the run's model, mesh and optimizer settings. If replicas take local steps, as in local SGD,
-    ``replica_job`` holds those for the ranks that share an optimizer step. The loop's state is a :class:`WorkerState`
-    (parameter shards, optimizer states and buffers), or a named tuple with one in the field ``trained``.
+    ``job`` holds the run's model, mesh and optimizer settings. ``replica_job``, if given, replaces it for forward,
+    backward and the optimizer step: in local SGD, it describes one replica that trains alone. The loop's state is a
+    :class:`WorkerState` (parameter shards, optimizer states and buffers), or a named tuple with one in the field
+    ``trained``.
     """
 
     #: Whether each replica trains its own parameters, whose mean is the model.
@@ -41,7 +42,7 @@ class ReplicaProgram(Program):
         return trained
 
     def list_model_replicas(self, step: int) -> Sequence[int] | None:
-        """Return the indices of the replicas that form the model to validate and save after ``step``; None for all."""
+        """Return the data-parallel ranks whose mean weights are validated and saved after ``step``; None for all."""
         return None
 
     def ends_with_update(self, step: int) -> bool:

@@ -19,7 +19,7 @@ class EveryStep(Schedule):
 
     Paper: None. This is the default: DDP, FSDP or HSDP, depending on the mesh.
 
-    Bytes: One model all-reduced per step, in ``wire.grads``.
+    Bytes: All gradients are all-reduced once per step, in the encoding that the setting ``wire.grads`` selects.
 
     Checked against: The collectives and trained parameters of PyTorch's DDP and FSDP2
     (``tests/parallelism/test_real_fsdp.py``).

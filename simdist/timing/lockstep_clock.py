@@ -46,7 +46,10 @@ class ExposedTimeTracker:
         self._ahead = 0.0
 
     def add_step(self, passed: float, computed: float) -> float:
-        """Record a step of ``passed`` seconds, ``computed`` of them mean compute; return its non-compute seconds."""
+        """Record a training step and return the seconds of it that were not spent computing.
+
+        ``passed`` is the step's duration and ``computed`` its compute time averaged over workers, both in seconds.
+        """
         rest = passed - computed - self._ahead
         self._ahead = max(0.0, -rest)
         return max(0.0, rest)
@@ -108,7 +111,10 @@ class LockstepClock:
 
 
 def collective_times(ops: StepOps, times: StepTimes) -> Iterator[tuple[float, float]]:
-    """Yield each collective's (start, end) in seconds since the run began; per process group if their sizes differ."""
+    """Yield the (start, end) of each collective of a training step, in seconds since the run began.
+
+    A collective whose payload size differs between process groups yields one pair per group.
+    """
     for number, (wave, items) in enumerate(zip(ops, times.timing.waves, strict=True)):
         for item, (op, interval) in enumerate(zip(wave, items, strict=True)):
             if isinstance(op, CollectiveOp):

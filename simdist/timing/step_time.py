@@ -79,7 +79,10 @@ class StepTiming:
 
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
-        """The (earliest start, latest end) seconds over all workers of operation ``step[i][j]``, at index [i][j]."""
+        """The (earliest start, latest end) of each operation over all workers, in seconds since the step began.
+
+        Entry [i][j] is for the j-th operation in the step's i-th set of concurrent operations.
+        """
         return self._find_op_times()
 
     @property
@@ -312,7 +315,10 @@ class StepSimulator:
         return summarize_times(graph, times, kernels, times.begin[:0], times.end[:0])
 
     def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
-        """Return the task times in closed form or barrier by barrier; None if the whole step needs event simulation.
+        """Try to compute each task's start and end without an event simulation of the whole step; None if that fails.
+
+        The first shortcut is a closed-form formula. The second splits the step wherever all later tasks depend on all
+        earlier ones, and times each section separately.
 
         ``seconds`` [tasks, workers] holds the task durations. Worker i starts at ``clock + lag[i]`` simulated seconds.
         """

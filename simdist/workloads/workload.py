@@ -91,7 +91,9 @@ class Unit:
         calls: Number of calls per forward pass; FSDP2 gathers the unit for each call. 0 for an unused unit.
         differentiated: Whether the backward pass runs through the unit. False if it and all before it are frozen.
         again: The fraction of the forward FLOPs that each activation checkpointing mode recomputes.
-        gradients: Each gradient's (indices into ``params``, point in backward at which it is ready). Empty if unknown.
+        gradients: One (indices into ``params``, readiness) pair per gradient; empty if unknown. There are several
+            indices if a weight, such as a fused QKV, is split into several ``params``. The readiness has the fraction
+            of the unit's backward that has run when the gradient is ready.
         _operators: FLOP, element and kernel counts of the matmuls and attention in (forward, backward). None if they
             are unknown or the unit is not called exactly once.
     """
@@ -116,8 +118,8 @@ class Unit:
 class Footprint(NamedTuple):
     """Activation memory, in bytes per worker, of the forward and backward pass of one model part, such as a layer.
 
-    Each value is relative to the memory in use when the part starts. The forward pass starts once the input exists,
-    and the backward pass once the output gradient has replaced the output.
+    Each value is relative to the memory in use when the part's pass starts. For forward, that baseline includes the
+    input. For backward, it includes the output's gradient, but no longer the output itself.
 
     Attributes:
         forward: Peak during the forward pass.
@@ -150,7 +152,7 @@ class Task(LegacyTask, ABC):
             of the concatenation must equal the mean of the separate losses for all parameter values, and the model must
             not draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
         vectorises: Whether the loss is safe under ``torch.func.vmap``.
-        audited: Whether to check ``joins`` periodically against separately computed losses, because a user declared it.
+        audited: Whether to verify ``joins`` periodically against per-worker losses. Set if ``joins`` is a user's claim.
         output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
@@ -160,10 +162,11 @@ class Task(LegacyTask, ABC):
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
             mean of the per-batch losses from :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
-        validates_safely: Whether validation is not expected to fail. If it may fail, a step that evaluates does not
-            update the state in place, so that the old state can still be saved.
+        validates_safely: Whether validation can be trusted not to raise. If False, a step that evaluates does not
+            update the state in place, so that the old state can still be saved after an error.
         scale_costs: Maps a batch to factors on each unit's (forward, backward) FLOPs; None if batch shapes are fixed.
-        saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
+        saves_adapter_only: Whether training changes only an adapter, such as LoRA. :meth:`save_config` then writes the
+            adapter's weights too, and no full state dict is saved.
         differs_from_plan: Whether batch shapes are known to differ from those in ``simdist plan``'s cost estimates.
         tensor_split: The collectives of tensor parallelism, if the task is one rank's part of such a model, or None.
         expert_split: Like ``tensor_split``, for expert parallelism.
@@ -244,7 +247,7 @@ class Task(LegacyTask, ABC):
     def worker_batch(self, slot: int, slots_per_worker: int, step: int, data_shard: int | None = None) -> Any:
         """Return a worker's micro-batch of ``step``, from its own dataset shards or from shard number ``data_shard``.
 
-        ``slot`` is the micro-batch's index across all workers. Each runs ``slots_per_worker`` micro-batches per step.
+        ``slot`` is the micro-batch's index across all workers, and belongs to worker ``slot // slots_per_worker``.
         """
         if data_shard is not None:
             return self.shard_batch(data_shard, slot, step)
@@ -288,7 +291,8 @@ class Task(LegacyTask, ABC):
     def list_layers(self) -> Sequence[Layer] | None:
         """Return the model and loss as a sequence of layers for pipeline parallelism, or None if it is not sequential.
 
-        Each layer passes one tensor to the next, and must cover one FSDP unit, or one model part in :attr:`stretches`.
+        Each layer passes one tensor to the next, and must cover one FSDP unit. If :attr:`stretches` lists the parts of
+        the forward pass, such as the embedding, each block and the head, there must be one layer per part instead.
         """
         return None
 
@@ -386,7 +390,10 @@ class Workload(Settings, ABC):
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return how many activation elements fused attention avoids storing, out of those in ``size().batch``."""
+        """Return how many activation elements fused attention avoids storing for one worker's batch.
+
+        The activation count from :meth:`size` includes them, so they are subtracted to estimate GPU memory.
+        """
         return 0
 
     def size(self) -> Size:

@@ -172,7 +172,10 @@ class Recorder:
 
     @property
     def revisions(self) -> dict[str, Any]:
-        """The version numbers of the run folder's format and of simdist's numerics, with any changes on resuming."""
+        """The version numbers of the run folder's format and of simdist's numerics, by name.
+
+        If the run was resumed under other numerics, ``numerics_changes`` lists the step and new version of each switch.
+        """
         keys = ("format_version", "numerics_revision", "numerics_changes")
         return {key: self._environment[key] for key in keys if key in self._environment}
 

@@ -1,9 +1,10 @@
 """Durations of fully pipelined (*streamed*) collectives, whose connections all carry equal data concurrently.
 
-The busiest link determines the transfer time. The rest of the duration, mostly latency, is modeled as a *tail* after
-the last byte has left. The lowest max-min fair rate is that of the link with the least capacity per message, and the
-messages on that link keep this rate until they finish. The last byte therefore leaves when that link is done, both in
-the closed-form evaluation and in the event simulation.
+The busiest link, which has the least bandwidth per message, determines the transfer time. The rest of the duration,
+mostly latency, is modeled as a *tail* after the last byte has left.
+
+Simulating every message with max-min fair bandwidth sharing gives the same transfer time: the messages on the busiest
+link get the lowest rate and keep it until they finish, so they finish last.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return this object recomputed for ``network``, which has the same routes but may have other bandwidths."""
+        """Return the collective's seconds per byte at the bandwidths of ``network``, whose routes must be unchanged."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -113,8 +114,9 @@ class StreamLoads:
     def tails(self, stream: Stream) -> list[Route]:
         """Return the latency and minimum duration of the pipelined collective ``stream``, as a Route per process group.
 
-        A route has no links. Its ``latency`` is the seconds from the last byte leaving to the collective's end. Its
-        ``window`` enforces the idle-network duration as a minimum, toward which waiting for busy links counts.
+        The ``Route`` only passes these two times to the network simulator. Its ``latency`` is the seconds from the last
+        byte leaving to the collective's end. Its ``window`` sets a minimum send time: the duration on an idle network
+        minus that latency. Sending takes this minimum or the time that busy links need, whichever is longer.
         """
         first, kind = self._group_classes
         times = zip(self._tails(stream)[first].tolist(), self.seconds(stream)[first].tolist(), strict=True)
@@ -122,7 +124,7 @@ class StreamLoads:
         return [routes[index] for index in kind.tolist()]
 
     def seconds(self, stream: Stream) -> Floats:
-        """Return each process group's seconds on an idle network for the collective whose bytes ``stream`` gives."""
+        """Return how many seconds the pipelined collective ``stream`` takes on an idle network, per process group."""
         return self._durations(stream, windows=not stream.as_known)
 
     def _tails(self, stream: Stream) -> Floats:
@@ -139,14 +141,20 @@ class StreamLoads:
         return np.array(durations)[kind]
 
     def _window_limited_seconds(self, stream: Stream, group: int) -> float:
-        """Return the minimum seconds for ``group`` to send a collective, given each connection's in-flight byte cap."""
+        """Return the minimum send time in seconds that the cap on bytes in flight, such as a TCP window, allows.
+
+        ``stream`` describes the collective's traffic, and ``group`` is the index of the process group that runs it.
+        """
         ahead = self._ahead[group]
         pace = np.maximum(self._pace[group], 2 * ahead / (stream.window * self._parallel)) / stream.connections
         return float((pace * stream.size - ahead).max())
 
 
 class StreamLoadCache:
-    """Cache of the seconds per byte of fully pipelined collectives, reused across payload sizes and link bandwidths."""
+    """Cache of how many connections of a pipelined collective, such as a ring all-reduce, cross each network link.
+
+    These counts hold for any payload size and bandwidth. Times derived from them are recomputed if bandwidths change.
+    """
 
     _MAX_CACHED = 64
 
@@ -156,9 +164,10 @@ class StreamLoadCache:
         self._cache: dict[tuple[Edges, bytes], StreamLoads] = network.route_results.setdefault(StreamLoads, {})
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
-        """Return each process group's seconds per byte when all its (sender, receiver) pairs ``edges`` send at once.
+        """Return how long each process group takes to send one byte over each of its connections at the same time.
 
-        ``groups`` holds the global ranks of each group; shape [groups, ranks]. ``edges`` uses ranks within a group.
+        ``groups`` holds the global ranks of each group; shape [groups, ranks]. ``edges`` lists the connections as
+        (sender, receiver) pairs of group ranks.
         """
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()

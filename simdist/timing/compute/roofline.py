@@ -38,10 +38,10 @@ class ComputeModel:
         rates: FLOP/s by (kind of work, dtype); see :mod:`simdist.compute_types`.
         launch_seconds: minimum time per kernel.
         codecs: measured encoding and decoding times that replace the roofline estimate.
-        contention: fraction of a collective's duration that overlapping forward and backward passes lose if the
-            collective runs at the rate ``links``.
-        links: bytes per second through a worker at which contention saturates; None applies ``contention`` at any rate.
-        batch_share: fraction of each recorded forward and backward pass that the worker runs.
+        contention: seconds that forward and backward lose per second of a collective that overlaps with them.
+        links: the device's full link bandwidth in bytes per second. A collective that reaches only half of it causes
+            half the ``contention``. None applies the full ``contention`` at any rate.
+        batch_share: the worker's batch size relative to the configured one; scales its forward and backward time.
         by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
         operators: per-operator time model of forward and backward; None uses the ``training`` entry of ``rates``.
         pass_scale: factor on the estimated time of the forward and backward passes.
@@ -77,8 +77,9 @@ class ComputeModel:
         """Return the duration of one operation on a worker with relative speed 1, in seconds.
 
         This is the maximum of arithmetic, memory and kernel launch time (Williams, Waterman & Patterson 2009,
-        Roofline); a launch overlaps with the running kernel. Measured times of compression codecs take precedence, and
-        so does the finer model ``self.operators`` for a forward or backward pass.
+        Roofline); a launch overlaps with the running kernel. Two attributes replace this formula when they are set:
+        ``self.codecs`` has measured times for compression, and ``self.operators`` estimates a forward or backward pass
+        from its matmuls, attention and other operators.
         """
         if op.operators is not None and self.operators is not None:
             return self.pass_scale * self.operators.estimate_seconds(op)
@@ -133,11 +134,11 @@ class ComputeModel:
         return seconds
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
-        """Return the forward and backward operations of ``step``, or those of earlier steps (``known``) if it has none.
+        """Check that ``step`` has the same forward and backward work as earlier steps, whose operations are ``known``.
 
-        Raises InputError if the two differ in FLOPs or memory traffic while measured times (``compute.profile``), which
-        describe one fixed step, are used. Only the totals per pass and FSDP unit are compared, because the passes of a
-        user's training script are split wherever it communicates.
+        Measured times (``compute.profile``) describe one fixed step. If they are used, a difference in FLOPs or memory
+        traffic raises InputError. Only the totals per pass and FSDP unit are compared, because the passes of a user's
+        training script are split wherever it communicates. Returns the value to pass as ``known`` in the next call.
         """
         passes = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
         if self.profile is not None and passes and known and _sum_work(passes) != _sum_work(known):

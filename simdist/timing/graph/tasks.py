@@ -37,17 +37,18 @@ class GraphTask:
     """A node of a training step's task graph: work that a worker runs on one CUDA-like stream.
 
     Attributes:
-        ops: a single operation; or fused collectives with equal (axis, op, root), whose payloads add up and whose
-            latency is paid once (as in NCCL group calls and DDP buckets); or the encoding, or the decoding, of all
-            compressed collectives that run concurrently.
+        ops: the operations to run, usually one. Collectives with equal (axis, op, root) can be fused into one task:
+            their payloads add up and latency is paid once (as in NCCL group calls and DDP buckets). Compressed
+            collectives that run concurrently also share one task for encoding and one for decoding.
         places: (i, j) for each operation: it is the j-th in the step's i-th set of concurrent operations. Empty for
-            encoding and decoding. Tasks with equal (i, j) each run a part of that operation, which ``ops`` holds.
+            encoding and decoding. If an operation is split over several tasks, all have the same (i, j), and each has
+            its own part in ``ops``.
         stream: name of the stream; tasks on one stream run sequentially, in graph order.
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
         first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
-        coded: for an encoding or decoding task, its collectives if their sizes differ by process group; else empty.
+        coded: the collectives that this task encodes or decodes. Set only if payload sizes differ by process group.
         collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
         is_diagnostic: whether the collective only gathers diagnostics; it synchronizes at no cost in bytes or time.
         payload_bytes: total payload of the task's collectives.
@@ -81,7 +82,10 @@ class GraphTask:
             derived.update(collective=None, is_diagnostic=False, payload_bytes=0, computes=isinstance(op, ComputeOp))
 
     def select_worker(self, groups: MeshGroups, worker: int) -> GraphTask:
-        """Return this task with the payload sizes of the process groups that rank ``worker`` belongs to."""
+        """Return this node of the training step's graph as rank ``worker`` runs it.
+
+        A collective can have a different payload size in each process group. The result keeps only this rank's size.
+        """
         if not self.is_unequal:
             return self
         collectives = self.coded or cast("tuple[CollectiveOp, ...]", self.ops)
@@ -158,7 +162,7 @@ class GraphBuilder:
         self._kinds: set[tuple[str, str]] = set()
 
     def items(self, wave: int) -> list[StepItem]:
-        """Return the operations issued together as ``step[wave]``, each with its position in the step."""
+        """Return the training step's ``wave``-th group of concurrent operations, each with its position in the step."""
         return [StepItem((wave, item), op) for item, op in enumerate(self.step[wave])]
 
     def add(
@@ -168,9 +172,10 @@ class GraphBuilder:
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add concurrent tasks for the operations ``step[i]``, i in ``waves``; return the indices of the last tasks.
+        """Add tasks that run operations concurrently; return the indices of the tasks that later work must wait for.
 
-        They wait for the tasks ``after``. Collectives run on the stream ``stream(op)``, computations on ``compute``.
+        ``waves`` selects the operations: it has indices into ``self.step``, a list of groups of operations. They start
+        after the tasks ``after``. Collectives run on the stream ``stream(op)``, computations on ``compute``.
         """
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
@@ -181,13 +186,14 @@ class GraphBuilder:
         stream: Callable[[CollectiveOp], str],
         compute: str = COMPUTE,
     ) -> tuple[int, ...]:
-        """Add tasks for operations that run concurrently, and return the indices of the tasks that end them.
+        """Add tasks for operations that are issued together; return the task indices that later work must wait for.
 
         Args:
             after: indices of the tasks that all of the operations depend on.
             stream: returns the stream name for a collective.
-            compute: display name for compute tasks. With ``COMPUTE`` they run sequentially on the main stream. With any
-                other name, each gets its own stream, and the added tasks overlap with the forward and backward passes.
+            compute: selects where computations run. ``COMPUTE`` queues them on the main stream. Any other name gives
+                each its own stream, displayed under that name, and lets the added tasks overlap with forward and
+                backward.
         """
         all_ops = [item.op for item in items]
         encodes = tuple(op.encode for op in all_ops if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
@@ -257,7 +263,10 @@ def count_collectives(tasks: Iterable[GraphTask]) -> Counter[str]:
 
 
 def private_stream(row: str, number: int) -> str:
-    """Return the name of a stream used only by task ``number`` and displayed under the name ``row``."""
+    """Return a unique name for a simulated CUDA stream that runs only node ``number`` of a training step's graph.
+
+    Timelines display the stream in the row named ``row``.
+    """
     return f"{row}{_INDEX_SEPARATOR}{number}"
 
 
