@@ -74,9 +74,10 @@ class GradientReadiness:
     Attributes:
         numbers: number of elements in the gradient.
         done: fraction (0 to 1) of the gradient's segment that has run when the gradient is ready.
-        passes_left: number of the unit's segments that run after the gradient's; clamped to its segment count minus 1.
-        registered: 1-based position of the parameter in the model's registration order, in which DDP fills its buckets
-            if a step can leave parameters unused. 0 if every step uses all parameters.
+        passes_left: which of the unit's segments computes the gradient, counted from the end: 0 is the last, 1 the one
+            before it. Values that are too large select the first segment.
+        registered: 0 if every step uses all parameters. Otherwise DDP fills its buckets in registration order, and this
+            is the parameter's 1-based position in that order.
     """
 
     numbers: int
@@ -148,12 +149,13 @@ class PassOperators(NamedTuple):
         calls: Number of matmuls and attention kernels.
         tuned_attention: The part of ``attention_executed`` in kernels that are tuned for the GPU's architecture, such
             as FlashAttention 3 (launch).
-        compiled_attention: The part of the remaining ``attention_executed`` that is under ``torch.compile`` (launch).
+        compiled_attention: Attention FLOPs executed under ``torch.compile``, excluding ``tuned_attention`` (launch).
         compiled_activations: The part of ``activations`` that is under ``torch.compile`` (launch).
         compiled_calls: The part of ``calls`` that is under ``torch.compile`` (launch).
         logits: The part of ``activations`` that only a cross entropy reads. ``simdist launch`` does not record it.
-        eager_calls: The part of ``calls`` that ran in eager mode (launch). These calls add no ``activations`` or
-            ``weights``, because the operators between them are counted in ``eager_bytes``.
+        eager_calls: The part of ``calls`` observed outside ``torch.compile`` (launch). The memory traffic around them
+            is counted directly, in ``eager_bytes``. They are left out of ``activations`` and ``weights``, which would
+            estimate that traffic a second time.
         eager_bytes: Bytes that the operators between the eager calls read and write, in their own dtypes (launch).
     """
 
@@ -179,7 +181,7 @@ class PassOperators(NamedTuple):
         return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
-        """Return a copy whose ``compiled_*`` fields count the whole pass as running under ``torch.compile``."""
+        """Return the FLOP, element and call counts as if the whole forward or backward ran under ``torch.compile``."""
         return self._replace(
             compiled_attention=self.attention_executed - self.tuned_attention,
             compiled_activations=self.activations,

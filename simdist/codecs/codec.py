@@ -41,8 +41,8 @@ class Noise(Protocol):
     def __call__(self, shape: Sequence[int], /) -> Tensor:
         """Return uniform samples in [0, 1) of the given ``shape``, for stochastic rounding or sampling in a codec.
 
-        ``shape`` is the leading dimensions of the tensor being encoded, followed by the number of samples per vector. A
-        draw that ``decode`` repeats must have exactly one dimension after the leading ones.
+        ``shape`` starts with the leading dimensions of the tensor being encoded: ``[*leading, k]`` gives k samples per
+        vector. More dimensions may follow k, unless ``decode`` will make the same call to regenerate the samples.
         """
         ...
 
@@ -219,10 +219,11 @@ class Codec(Settings, ABC):
         return dtype
 
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
-        """Return an all-reduce's output, given the sum ``total`` of its inputs; by default, its encode-decode result.
+        """Return the tensor that ranks receive from an all-reduce, given ``total``, the sum of their decoded inputs.
 
-        Used only with ``reduction = "sum"``. Override this if encoding and decoding the sum would do more than change
-        its dtype, because a real all-reduce returns the sum of the payloads. ``noise()`` creates the random source.
+        Used only with ``reduction = "sum"``. The default encodes and decodes ``total``. A real all-reduce only adds the
+        payloads, so if that round trip does more than a cast (say, it rescales), override this method to only round
+        ``total`` to the payload's dtype. ``noise()`` creates the random source.
         """
         return self.round_trip(total, noise)
 
@@ -292,7 +293,7 @@ def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> Coding
 
 
 def silent(shape: Sequence[int]) -> Tensor:
-    """Raise AssertionError: the random source passed to codecs that declare that they draw no random numbers."""
+    """Stand in for the random source of a codec that declares ``random = "no"``. Any call raises AssertionError."""
     raise AssertionError(f"a codec that declares random = 'no' drew noise of shape {tuple(shape)}")
 
 

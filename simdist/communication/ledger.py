@@ -87,7 +87,8 @@ class _Rows(NamedTuple):
 class Ledger:
     """A run's communication log, with one row per collective or point-to-point message and the bytes that it sends.
 
-    ``plans(step_operations)[i][g]`` is the algorithm, such as a ring, of the step's collective i in process group g.
+    The bytes depend on the collective's algorithm, such as a ring. The callback ``plans`` takes the operations of one
+    training step and returns their algorithms, indexed by ``[collective][process group]``.
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
@@ -95,7 +96,10 @@ class Ledger:
         self.change_mesh(mesh, plans)
 
     def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
-        """Log later steps on ``mesh``. ``plans(ops)[i][g]`` is the algorithm of a step's collective i in group g."""
+        """Switch to a new device mesh for the steps that are logged from now on. Existing rows are kept.
+
+        ``plans`` maps a step's operations to their algorithms (such as a ring), indexed by ``[collective][group]``.
+        """
         self.mesh = mesh
         self._plans = plans
         self._first_part = len(self._parts)

@@ -104,13 +104,16 @@ class BlockAllReduce(BlockCollective):
             self.sums.append(self.start_sum(group, partial))
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
-        """Start summing ``group``'s inputs across processes; ``partial`` maps local rank ranges to their sums."""
+        """Start summing ``group``'s inputs across OS processes; return a handle that lists the messages to exchange.
+
+        ``partial`` maps ``(start, stop)`` ranges of the ranks that this process simulates to the sums of their inputs.
+        """
         return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
         """Return the sum of the inputs, after codec rounding, over each ``(start, stop)`` range of ranks in ``nodes``.
 
-        The ranges cover ``ranks``, the ranks that this process hosts of its ``group_index``-th process group.
+        ``group_index`` selects a process group. ``ranks`` are its ranks simulated here, and ``nodes`` partitions them.
         """
         running = self.requests[self.local_position(group_index, ranks[0])].tensor
         if isinstance(running, RunningSum):
@@ -124,7 +127,7 @@ class BlockAllReduce(BlockCollective):
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Return the reduction's output for each local rank of ``group``, given the sum of all inputs (``total``)."""
+        """Turn the sum ``total`` into the output (averaged and rounded as requested) for each rank simulated here."""
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
@@ -301,8 +304,8 @@ class UnequalCollective:
     """A collective whose tensor size differs between the process groups of a mesh axis, run separately for each group.
 
     ``parts`` maps the index of each group with workers in this process to (its collective, those workers' local
-    indices). ``count`` is the total number of groups. In the timing records ``ops``, a group without local workers gets
-    the size of the first local group.
+    indices). ``count`` is the total number of groups. This process does not know the tensor sizes of the other groups,
+    so the timing records in ``ops`` use the first local group's record as a placeholder for them.
     """
 
     def __init__(self, parts: dict[int, tuple[BlockCollective, Sequence[int]]], count: int) -> None:
@@ -327,9 +330,9 @@ class UnequalCollective:
 
 
 class LocalGroups:
-    """Starts collectives in the process groups that contain any of the ranks ``local`` that this process simulates.
+    """Starts collectives on behalf of the ranks that this OS process simulates.
 
-    ``blocks`` and ``machines`` give each OS process's global ranks and host, and ``me`` is this process's index.
+    ``local`` lists those ranks. OS process p simulates ``blocks[p]`` on the host ``machines[p]``; this one is ``me``.
     """
 
     def __init__(

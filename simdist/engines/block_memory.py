@@ -92,7 +92,7 @@ class BlockMemory:
         self._summed_bytes = 0
 
     def clear(self) -> None:
-        """Drop the shared parameters and gradient sums, so that they live only as long as the workers use them."""
+        """Empty the cache of parameters and gradient sums, so that each is freed once no worker refers to it."""
         self._sums.clear()
         self._results.clear()
         if self._summed_bytes >= _RELEASE_AFTER_BYTES:

@@ -46,7 +46,10 @@ class BlockGroup:
         }
 
     def list_subtrees(self, ranks: range) -> list[Subtree]:
-        """Split ``ranks`` into the fewest ``(start, stop)`` ranges that are nodes of the group's binary sum tree."""
+        """Split ``ranks`` into the fewest ``(start, stop)`` ranges that can be summed without reordering additions.
+
+        A group sums in a fixed pairwise order, like ``(x0 + x1) + (x2 + x3)``. Ranks 1 to 3 give ``[(1, 2), (2, 4)]``.
+        """
         return covering_subtrees(0, self.size, ranks.start, ranks.stop)
 
 
@@ -67,7 +70,10 @@ class _Share(NamedTuple):
     elements: range
 
     def intersect(self, upper: _Share) -> range:
-        """Return the flat indices at which this partial sum is a term of ``upper``, a partial sum over more ranks."""
+        """Return the elements of the flattened tensor for which this partial sum contributes to the sum ``upper``.
+
+        Each sum covers only a slice of the tensor. The result is empty unless ``upper`` includes this sum's ranks.
+        """
         if self.ranks.start not in upper.ranks:
             return range(0)
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
@@ -86,8 +92,9 @@ _Arrived = Mapping[int, Iterator[Tensor]]
 class BlockSum:
     """A sum of one tensor per rank of ``group``, which the OS processes that host the ranks compute together.
 
-    Until ``is_complete``, send ``outgoing`` and pass the tensors described by ``incoming`` to :meth:`receive`; both are
-    keyed by process, and may be empty in a round. Then call :meth:`total`.
+    The caller transports the messages. In each round, it sends the tensors ``self.outgoing[p]`` to each process p,
+    receives those that ``self.incoming[p]`` describes, and passes them to :meth:`receive`. Either dict may be empty.
+    Once ``self.is_complete`` is True, :meth:`total` returns the sum.
 
     Args:
         partial: Maps ``(start, stop)`` ranges of this process's ranks, in order, to the sum of their tensors.
@@ -130,7 +137,11 @@ class BlockSum:
         return total
 
     def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived, None]:
-        """Sum in one round, sending each process the part ``select(x, its_ranks)`` of every local partial sum x."""
+        """Send this process's partial sums (over the ranks that it simulates) to all other processes in one round.
+
+        ``select(x, ranks)`` is the part of a partial sum x that the receiving ranks need. The generator yields once to
+        receive the other processes' sums, and stores all in ``self._partial`` for :meth:`total` to add up.
+        """
         group = self._group
         own = {node: select(x, group.local) for node, x in self._partial.items()}
         spec = TensorSpec.of(next(iter(own.values())))

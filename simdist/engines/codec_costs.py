@@ -25,7 +25,10 @@ from simdist.program.requests import (
 
 @dataclass(frozen=True)
 class PayloadSize:
-    """The size of a tensor that one worker sends: ``payload`` bytes encoded, ``numbers`` elements of ``dtype`` raw."""
+    """The size of a tensor that one worker sends, before and after encoding.
+
+    Before encoding, it has ``numbers`` elements of type ``dtype``. After encoding, it takes ``payload`` bytes.
+    """
 
     payload: int
     numbers: int
@@ -46,8 +49,10 @@ def phase_costs(
     """Return one rank's (encode, decode) compute costs for the collective ``request`` with input size ``sent``.
 
     An all-reduce that runs as an all-to-all and an all-gather has two pairs, and other collectives one. None means no
-    cost. ``passes`` is the compute dtype of forward and backward, if they consume or produce the tensor. In a
-    broadcast, all ranks are charged for encoding. Sums that the collective performs natively are not charged.
+    cost. In a broadcast, all ranks are charged for encoding. Sums that the collective performs natively are free.
+
+    ``passes`` is the mixed-precision compute dtype, given only for parameters and gradients. It replaces ``sent.dtype``
+    as the dtype that an all-gather decodes to and a reduce-scatter encodes from.
     """
     count = request.axis.size
     if request.label.wire == "packed":

@@ -1,4 +1,4 @@
-"""Choice of the codec for each tensor sent, and conversion of workers' other operations to timing records."""
+"""Selects the codec for each tensor sent, and builds timing records for workers' computations, sleeps and waits."""
 
 from __future__ import annotations
 

@@ -116,9 +116,10 @@ def chunk_length(x: Tensor, dim: int, size: int) -> int:
 
 
 def stacked_chunks(x: Tensor, dim: int, size: int, axis: int) -> Tensor:
-    """Give each of ``size`` ranks its own chunk of the negative ``dim``; dimension ``axis`` indexes the ranks.
+    """Split ``x`` into ``size`` chunks along ``dim`` and keep chunk i for rank i, for all ranks at once.
 
-    For example, with ``axis=0`` and ``dim=-1``, shape ``[size, n]`` or ``[1, n]`` becomes ``[size, n / size]``.
+    Dimension ``axis`` of ``x`` indexes the ranks, and ``dim`` must be a negative index. For example, with ``axis=0``
+    and ``dim=-1``, shape ``[size, n]`` or ``[1, n]`` becomes ``[size, n / size]``.
     """
     parts = x.unflatten(dim, (size, chunk_length(x, dim, size)))
     chunk_dim = dim - 1 if dim < 0 else dim

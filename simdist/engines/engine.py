@@ -49,7 +49,7 @@ class BaseEngine(ABC):
         """
 
     def nodes(self) -> list[NodeInfo]:
-        """Return each worker process's host name, library versions, and hardware and build that affect rounding."""
+        """Return each worker process's host name, library versions, and what affects rounding, such as its CPU."""
         return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
 
     def describe_resources(self) -> str | None:
@@ -179,7 +179,10 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full parameters of each worker with a model; one entry if tensors are stacked over workers."""
+        """Return each worker's unsharded parameters by name, skipping workers that leave it to another to report them.
+
+        If the workers are simulated together as one batch, the list holds a single model, without worker dimensions.
+        """
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
 

@@ -49,10 +49,10 @@ class Resolver(ABC):
 
     @abstractmethod
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
-        """Execute the concurrent operations ``waves[i]`` that each local worker i awaits; return (results, records).
+        """Execute the operations that this process's workers are waiting for, and return ``(results, records)``.
 
-        ``results[i]`` has one value per operation of worker i. ``records`` describes the operations for timing, as
-        consecutive sets of concurrent ones, and omits collectives that only serve metrics.
+        ``waves[i]`` holds the operations that worker i issued together, and ``results[i]`` has the result of each.
+        ``records`` describes the operations for timing, except for collectives that only serve metrics.
         """
 
     def finish(self) -> None:  # noqa: B027 - not abstract: a single block needs no barrier
@@ -76,9 +76,10 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
 def resolve_wave(
     wave: Wave, execute: Callable[[Collective], tuple[Any, Sequence[CollectiveOp]]]
 ) -> tuple[list[tuple[Any, ...]], StepOps]:
-    """Execute the concurrent operations ``wave``, which a single coroutine awaits on behalf of all local workers.
+    """Execute the concurrent operations in ``wave``, for an engine that simulates its workers as one batch.
 
-    ``execute`` returns one collective's (output, timing records). The result is ``([outputs], all timing records)``.
+    ``execute`` runs one collective and returns its output and timing records. For two operations, the result is
+    ``([(output_0, output_1)], all timing records)``. The output of anything but a collective is None.
     """
     results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
         execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
@@ -152,8 +153,9 @@ def exchange_collectives(
 ) -> dict[int, Iterator[Tensor]]:
     """Exchange the tensors of the collectives ``parts`` with other processes; return those received, by sender.
 
-    The same messages, and further rounds if needed, complete the cross-process reductions ``sums``. ``exchange`` is the
-    transport, and ``topic`` the header with which processes check that they are at the same collective.
+    ``sums`` are pending cross-process reductions, which this call completes in place. Their first round is sent along
+    with the tensors of ``parts``, and further rounds follow as needed. ``exchange`` is the transport, and ``topic`` the
+    header with which processes check that they are at the same collective.
     """
     arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
     while sums := [total for total in sums if not total.is_complete]:
@@ -319,7 +321,8 @@ class LockstepBlock:
     ) -> tuple[list[Any], StepOps]:
         """Run ``programs``, one coroutine per worker, to completion; return their results and the timing records.
 
-        Collectives execute once all workers await them. ``hold`` then gets the records so far, and may sleep.
+        Collectives execute once all workers await them. After each set of concurrent operations, ``hold`` is called
+        with the records so far. It may sleep to slow the run down to the simulated time.
         """
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []

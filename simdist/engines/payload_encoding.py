@@ -38,11 +38,11 @@ _MAX_CACHED_DESCRIPTORS = 4096
 
 @dataclass(frozen=True)
 class GroupRanks:
-    """The process-group ranks whose data a tensor holds, and the tensor dimension that indexes them.
+    """Describes which ranks of a process group a tensor holds data for, when workers' tensors are stacked into one.
 
-    The tensor stacks several emulated workers' data along its first ``lead`` dimensions. Of these, ``dim`` indexes the
-    group ranks ``places``; it is None if the tensor belongs to a single rank. The others index process groups, which
-    share the same stochastic-rounding noise.
+    ``places`` lists those ranks. The first ``lead`` dimensions of the tensor index workers. Dimension ``dim`` is the
+    one that runs over ``places``, or None for a single rank. The remaining leading dimensions run over process groups,
+    which share the same stochastic-rounding noise.
     """
 
     places: Sequence[int]
@@ -54,8 +54,9 @@ class GroupRanks:
 class RequestCodec:
     """The encoder and decoder for the tensors of one collective (``request``). With ``codec`` None, it does nothing.
 
-    ``passes`` is the compute dtype of forward and backward if they consume or produce the tensor, else None. ``cache``
-    holds the byte counts and encoding costs of all collectives so far, since most recur in every training step.
+    ``passes`` is the mixed-precision compute dtype, given only for parameters and gradients. It is used to estimate the
+    cost of converting them to or from the format in which they are sent. ``cache`` holds the byte counts and encoding
+    costs of all collectives so far, since most recur in every training step.
     """
 
     codec: Codec | None
@@ -87,9 +88,10 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Return an all-reduce's sum ``x`` as ranks receive it: encoded and decoded again, if the sum itself is sent.
+        """Apply to an all-reduce's sum ``x`` the codec's rounding from sending that sum back to the ranks.
 
-        The first ``lead`` dimensions of ``x`` index emulated workers whose tensors are stacked.
+        If ranks instead gather all inputs and sum them locally, ``x`` is returned unchanged. The first ``lead``
+        dimensions of ``x`` index emulated workers whose tensors are stacked.
         """
         if self.codec is None or self.codec.reduction == "gather":
             return x
@@ -165,9 +167,10 @@ class RequestCodec:
         return slices
 
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
-        """Encode ``x``, the input of the group ranks ``members``, and return the tensors to send.
+        """Encode the collective's input ``x`` and return the tensors to send.
 
-        ``slices`` is 1 if ``x`` is ``[*workers, destinations, ...]`` and each destination is encoded separately.
+        ``x`` may stack several ranks' inputs along its leading dimensions, as ``members`` describes. ``slices`` counts
+        the further dimensions whose entries are encoded separately: 1 for the destinations of an all-to-all.
         """
         if self.codec is None:
             return (x,)
@@ -245,9 +248,9 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return the bytes and encoding costs of each collective that implements this one, or ``()`` without a codec.
+        """Return the bytes and encoding costs of each phase of the collective ``self.request``; ``()`` without a codec.
 
-        ``sent`` has one rank's encoded bytes and element count. An int8 all-reduce is an all-to-all and an all-gather.
+        An int8 all-reduce, for example, has two: an all-to-all and an all-gather. ``sent`` is one rank's input size.
         """
         if self.codec is None:
             return ()

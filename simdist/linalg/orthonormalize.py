@@ -71,7 +71,10 @@ class GramFactor(NamedTuple):
 
     @property
     def has_16_bits(self) -> Tensor:
-        """Whether each Gram matrix may have been rounded to float16 or bfloat16, ``[..., 1, 1]``. True if all zero."""
+        """Whether all entries of each Gram matrix are exactly representable in float16 or bfloat16, ``[..., 1, 1]``.
+
+        That suggests that the matrix was rounded to 16 bits, although an all-zero matrix also passes this test.
+        """
         return self.precision > torch.finfo(torch.float32).eps
 
     @property

@@ -1,5 +1,6 @@
 """Thresholds below which a singular value of a matrix is treated as rounding error.
 
+There are two: one for the error of computing with the matrix, and one for the error of storing it in its dtype.
 Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
 ``e (m^-1/2 + n^-1/2)`` times the matrix's Frobenius norm, so both thresholds decrease as the matrix grows. In a 16-bit
 dtype, directions just above the threshold are kept but inaccurate. Cholesky QR also drops a column if the squared sine

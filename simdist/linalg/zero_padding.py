@@ -22,7 +22,8 @@ _FILLED = "_simdist_filled_entries"
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
     """Zero-pad ``x`` to length ``count`` along ``dim``. Large padding on the CPU occupies no memory.
 
-    Write to the result only through :func:`skip_padding`, which otherwise assumes that the padding is still zero.
+    The result may be tagged as having zero padding, and :func:`skip_padding` trusts that tag. To modify the result,
+    pass an in-place function to :func:`skip_padding`; a direct write could leave the tag stale.
     """
     shape = list(x.shape)
     filled = x.shape[dim]

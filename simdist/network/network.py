@@ -29,8 +29,8 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
-    ``layout`` is a cache key of all that determines the paths between hosts, and ``limits`` is a key of all else that
-    determines the routes, such as the TCP window.
+    A route holds the links between two hosts, and also the latency and TCP window of their connection. ``layout`` is
+    the cache key for what selects the links, such as the topology, and ``limits`` is the key for the rest.
     """
 
     layout: object

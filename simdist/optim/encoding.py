@@ -57,7 +57,10 @@ class Target(NamedTuple):
 
     @classmethod
     def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
-        """Bundle the parameters ``stack`` with their kind and ``lr``; ``stacked`` (experts) counts as ``matrix``."""
+        """Describe a batch of parameters for an optimizer step, given the ``role`` and ``lr`` of its parameter group.
+
+        The role ``"stacked"`` (several matrices in one parameter, such as experts) is stored as ``"matrix"``.
+        """
         return cls(stack, "matrix" if role == "stacked" else role, lr)
 
 
@@ -65,9 +68,12 @@ class Encoding:
     """Compresses what an optimizer sends, with stateless codecs (quantizers) and a stateful gradient compressor.
 
     ``wire`` maps kinds of message to codecs, like ``{"grads": "bf16"}``, and ``compression`` is the compressor. Raises
-    InputError if either is invalid, or the optimizer does not average the gradients. Stochastic codecs are seeded by
-    ``seed``, the current ``step`` and ``purpose``, a label of the compressor's collectives such as ``grad_reduce``.
-    ``interval`` is the number of training steps per optimizer step: more than one for an outer optimizer, as in DiLoCo.
+    InputError if either is invalid. Compressing gradients also raises it if a distributed optimizer was created without
+    ``replicas=``, because the optimizer then does not send them.
+
+    The attribute ``purpose`` labels the compressor's collectives, as in ``grad_reduce``. Stochastic codecs are seeded
+    by that label, ``seed`` and the step number. ``interval`` is the number of training steps per optimizer step: more
+    than one for an outer optimizer, as in DiLoCo.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -119,7 +125,7 @@ class Encoding:
         return entries
 
     def begin_step(self, state: State) -> Encoding:
-        """Return a copy of ``self`` for the next step, which reads compressor state from ``state``, the optimizer's."""
+        """Return a copy of ``self`` for the next step. ``state`` is ``optimizer.state``, with the compressor state."""
         following = copy(self)
         following.step = read_step(state) + self.interval
         following._entries = state
@@ -132,7 +138,10 @@ class Encoding:
             self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
-        """Raise InputError if a compressor's name pattern matches no parameter in ``targets``; warn if it is unused."""
+        """Check the gradient compression settings against the parameters in ``targets``.
+
+        Raises InputError if a name pattern matches no parameter. Warns if a compressor ends up compressing no gradient.
+        """
         if self._method is None:
             return
         roles = {name: target.role for target in targets for name in target.stack.params}

@@ -116,7 +116,11 @@ class GroupBuilder:
                 group.update(get_default_rates(rule, group["role"]) | group)
 
     def check_arguments(self, rule: Rule) -> None:
-        """Raise InputError if FSDP1 flattened optimizer ``rule``'s matrices, or a ``roles=`` glob matches no name."""
+        """Check the parameters and the ``roles=`` argument that were passed to the optimizer's constructor.
+
+        Raises InputError if FSDP1 has flattened parameters whose shapes the algorithm ``rule`` needs, or if a pattern
+        in ``roles=``, as in ``{"lm_head.*": "head"}``, matches no parameter name.
+        """
         check_not_flattened(rule, self.names, self._unassigned)
         self._unassigned.clear()
         names = list(self.names.values())
@@ -165,7 +169,10 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """If optimizer ``rule`` cannot train ``param`` as a batch of matrices, warn and have it trained like a bias."""
+        """Check that the optimizer ``rule`` can train ``param`` as a batch of matrices, such as ``[experts, m, n]``.
+
+        If it cannot, warn and assign ``param`` to the optimizer for biases and other vectors, typically AdamW.
+        """
         name = self.names[param]
         try:
             shape = tuple(param.shape)

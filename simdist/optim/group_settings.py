@@ -58,7 +58,8 @@ def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
     """Return the algorithm that updates a parameter ``group``, such as AdamW for the embeddings if ``rule`` is Muon.
 
-    The group's hyperparameters override the algorithm's, except for ``lr`` and ``weight_decay``.
+    The group's hyperparameters override the algorithm's. Its ``lr`` and ``weight_decay`` are not copied, because each
+    step reads them directly from the group.
     """
     rule = _get_role_rule(rule, group["role"])
     own = {key: group[key] for key in (vars(rule).keys() & group.keys()) - _NOT_FORWARDED}
@@ -68,7 +69,11 @@ def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
 
 
 def have_same_layout(first: Rule, second: Rule) -> bool:
-    """Return whether two optimizers' state is interchangeable: they differ only in nonzero betas, momentum or eps."""
+    """Return whether two optimizer algorithms can use each other's state without conversion.
+
+    Their types and all settings, even ``lr``, must be equal. Only betas, momentum and eps may differ, provided that
+    each is nonzero in both: momentum 0.9 matches 0.8, but not 0.
+    """
 
     def describe(rule: Rule) -> dict[str, Any]:
         return {

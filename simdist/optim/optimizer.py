@@ -136,7 +136,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         return dict(self._sent_bytes)
 
     def _take_over(self) -> bool:
-        """Suspend the gradient all-reduce of DDP or HSDP, and return whether it ran in the last backward pass."""
+        """Disable the gradient all-reduce of DDP or HSDP, since this optimizer synchronizes the replicas itself.
+
+        Returns True if it was enabled until this call, in which case the last backward pass already averaged the
+        gradients. It stays disabled in later steps, and resumes if an optimizer that needs it steps these parameters.
+        """
         if "replicas" in self._process_groups.by_axis:
             register_averaging_optimizer(self)
         return self._wrappers.take_over()
@@ -494,9 +498,10 @@ class OrthDion(RuleOptimizerBase):
     acts on that gradient and not on the mean. All replicas must take or skip a step together: use ``GradScaler``, or
     decide by :meth:`compute_grad_norm`.
 
-    Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
-    the error-feedback buffer and restarts the low-rank basis. A group's ``momentum``, which cyclic schedulers set, is
-    its optimizer's ``mu`` or first beta. Orth-Dion's matrices have neither, so it does not affect them. A step may
+    Edits of ``param_groups`` and ``state`` apply from the next step, and every process must make them. Changing
+    ``rank``, the width of the low-rank factors, keeps the error-feedback buffer and restarts the low-rank basis. Each
+    group is updated by one algorithm, such as Orth-Dion or AdamW. A group's ``momentum``, which cyclic schedulers set,
+    becomes that algorithm's ``mu`` or first beta. Orth-Dion has neither, so its matrices are not affected. A step may
     overwrite the tensors in ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
@@ -525,13 +530,14 @@ class OrthDion(RuleOptimizerBase):
             norms), as in ``{"grads": "bf16"}``. They do not apply to FSDP's own collectives.
         compression: A gradient compressor or ``{"groups": {...}}``, like a scenario's ``compression.replicas``. It runs
             in ``step()``, after any clipping, and keeps its state in the optimizer's ``state``.
-        buckets: Number of parameter buckets, as in ``overlap.policy: dataflow``. Independent messages are sent together
-            and, with more than one bucket, during the backward pass. That overlap needs a second copy of the
-            error-feedback buffer, and process groups for each bucket. If None, ``step()`` sends the gradients and then
-            the factors.
+        buckets: Number of buckets into which the parameters are divided. A bucket sends its gradients and low-rank
+            factors concurrently and, if there are several buckets, during the backward pass. That overlap needs a
+            second copy of the error-feedback buffer, and process groups for each bucket. If None, ``step()`` sends the
+            gradients and then the factors. To simulate buckets in a scenario, set ``overlap.policy: dataflow``.
         one_hop: Whether exactly two replicas average by swapping whole tensors in one round, not by an all-reduce.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
-            and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
+            and optionally ``factor_codec``, ``weight_decay``, ``auxiliary`` and others. ``form`` (``"paper"`` or
+            ``"momentum"``) selects the defaults for error feedback and update scaling.
 
     Raises:
         InputError: If a setting, role or sharding is invalid, or parameters are flattened, as by FSDP1 or DeepSpeed.
@@ -596,7 +602,8 @@ def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
     """Return ``{parameter: this rank's gradient shard}`` for the parameters in ``stacks`` that have a gradient.
 
     Shards are zero-padded to the same length on all ranks. With ``find_unused``, a gradient that only other replicas
-    have counts as zeros. Raises InputError if a gradient is sparse, or is missing and other replicas cannot know that.
+    have counts as zeros. With several replicas but neither ``find_unused`` nor DDP, raises InputError if only some
+    trainable parameters have gradients, since the replicas might disagree on which. Sparse gradients also raise it.
     """
     entries = [(stack, name, param) for stack in stacks for name, param in stack.params.items()]
     used = [param.grad is not None for _, _, param in entries]

@@ -38,7 +38,10 @@ class OrderedRun:
         self._issued: Future[None] = Future()
 
     def start(self, exchanges: int | None) -> None:
-        """Start a thread that runs the update for ``exchanges`` rounds of cross-replica collectives (None: all)."""
+        """Start the optimizer update in a background thread, and leave the remainder to :meth:`finish`.
+
+        The thread issues the first ``exchanges`` sets of concurrent cross-replica collectives, or all of them if None.
+        """
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
         previous = [*_LATEST]

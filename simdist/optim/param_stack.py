@@ -89,7 +89,7 @@ class ParamStack:
 
     @property
     def rule_worker(self) -> Worker:
-        """The handle on which the optimizer runs collectives. It excludes other replicas if each steps on its own."""
+        """The rank's device mesh handle for the optimizer's collectives. In local SGD, it spans only this replica."""
         return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
@@ -125,7 +125,7 @@ class ParamStack:
 
 
 class UpdateSettings(NamedTuple):
-    """One step's optimizer algorithm, learning rate and weight decay. ``negates`` flips gradients for ``maximize``."""
+    """One step's optimizer algorithm, learning rate and weight decay. ``negates`` is PyTorch's ``maximize`` flag."""
 
     rule: Rule
     lr: float

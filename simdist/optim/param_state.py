@@ -72,7 +72,10 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
-    """Return the optimizer state fields, such as error feedback, in which each replica accumulates its own values."""
+    """Describe the optimizer state buffers that differ between replicas, such as error-feedback residuals.
+
+    ``stack`` is a batch of same-shaped parameters. Each result has a buffer's name and its ``optimizer.state`` key.
+    """
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
@@ -140,7 +143,10 @@ def distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
 
 
 def to_own_rows(x: Tensor, param: Tensor) -> Tensor:
-    """Return this rank's dim-0 shard of ``x``, saved whole or sharded like ``param``. Reject another rank's shard."""
+    """Return this rank's dim-0 shard of ``x``, an optimizer state tensor from a checkpoint.
+
+    ``x`` may be the full tensor or already be sharded like ``param``. Raises InputError if it is another rank's shard.
+    """
     index, count = _locate_shard(param)
     if (saved := _locate_shard(x)) not in ((0, 1), (index, count)):
         raise InputError(

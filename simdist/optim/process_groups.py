@@ -74,7 +74,10 @@ class ProcessGroups:
         return copy
 
     def require_replicas(self, key: str) -> None:
-        """Raise InputError if the optimizer option named ``key`` is used without ``replicas=`` at world size > 1."""
+        """Record that the optimizer option named ``key`` needs a process group of data-parallel replicas.
+
+        Raises InputError if the world size exceeds 1 and the optimizer's constructor got no such group as ``replicas``.
+        """
         self._required_key = key
         if not dist.is_initialized():
             self._waiting_key = key
@@ -95,7 +98,10 @@ class ProcessGroups:
         self._waiting_key = None
 
     def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
-        """Set the data-parallel process group. Raise InputError for None if an option like ``buckets`` needs one."""
+        """Replace the process group over which the optimizer synchronizes data-parallel replicas. None removes it.
+
+        Removing it at world size > 1 raises InputError if an option in use, such as gradient compression, needs it.
+        """
         self.by_axis.pop("replicas", None)
         if group is not None:
             self.by_axis["replicas"] = group

@@ -69,9 +69,10 @@ def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
-    """Return ``entries``, the per-parameter optimizer state, with the rank-specific keys of all ranks in ``group``.
+    """Gather the optimizer state that differs between the ranks of ``group``, and return it merged with ``entries``.
 
-    The keys with ``@shard`` are gathered if ``over_shards``, and otherwise those with ``@replica``. Unless ``to_all``,
+    ``entries`` is this rank's per-parameter state. Rank-specific keys have a suffix, as in ``buffer@replica1``. Keys
+    with an ``@shard`` suffix are gathered if ``over_shards``, and otherwise those with ``@replica``. Unless ``to_all``,
     only the group's first rank receives them.
     """
     marker = "@shard" if over_shards else "@replica"

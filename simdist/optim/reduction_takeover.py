@@ -117,7 +117,11 @@ def _watch_optimizer_steps() -> None:
 
 
 def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Before an ordinary optimizer steps, average its gradients and resume the suspended all-reduce of DDP or HSDP."""
+    """Step pre-hook that re-enables the DDP or HSDP all-reduce that a simdist optimizer disabled on these parameters.
+
+    It acts only if ``optimizer`` relies on that all-reduce, as ``torch.optim.AdamW`` does. It also averages the current
+    gradients, since the last backward pass did not.
+    """
     # A wrapper such as Lookahead shares the groups of the optimizer inside it.
     own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}
     if any(id(group) in own_groups for group in optimizer.param_groups):

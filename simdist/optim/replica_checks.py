@@ -21,7 +21,10 @@ _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether to check for divergence and lost updates in step ``count``: a power of 2 or multiple of 1,024."""
+    """Return whether the periodic checks run in step number ``count``: at powers of 2 and at multiples of 1,024.
+
+    They detect weights that differ between replicas, and updates so small that 16-bit weights round them away.
+    """
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
 
 
@@ -56,9 +59,10 @@ def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterat
 
 @contextmanager
 def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) -> Iterator[None]:
-    """Context manager that warns if the next rank in ``replicas`` has another weight ``checksum`` in step ``count``.
+    """Context manager that warns if this rank's weight ``checksum`` differs from the next rank's in ``replicas``.
 
     The ``with`` body must run a collective over ``replicas``, so that both ranks have published their checksums.
+    ``count`` is the 1-based step number, which selects the advice in the warning.
     """
     is_equal = _publish("weights", checksum, replicas)
     yield

@@ -78,8 +78,9 @@ class StackCache:
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Adopt edits of momentum, betas or eps and return True, or return False if the parameters must be rebatched.
+        """Refresh the cached hyperparameters after a script or scheduler changed momentum, betas or eps.
 
+        Returns False, without refreshing, if a change requires rebuilding the cached batches of same-shaped parameters.
         ``rule``, ``groups`` and ``state`` are the optimizer's algorithm, ``param_groups`` and per-parameter state.
         """
         layout = self._read_layout(rule, groups, state)
@@ -136,10 +137,10 @@ class StackCache:
         select: Callable[[Sequence[Target]], State],
         state: State,
     ) -> None:
-        """Rebuild the batches of same-shaped parameters in ``groups`` from a checkpoint's optimizer state, ``saved``.
+        """Replace the contents of ``state``, the live ``optimizer.state``, with the state ``saved`` in a checkpoint.
 
-        ``rule`` is the optimizer algorithm. ``select`` takes the new batches and returns this rank's part of ``saved``,
-        which then replaces the contents of ``state``, the live ``optimizer.state``.
+        The batches of same-shaped parameters are first rebuilt from the algorithm ``rule`` and from ``groups``, the
+        optimizer's ``param_groups``. Then ``select(batches)`` must return the part of ``saved`` for this rank to load.
         """
         layout = self._read_layout(rule, groups, saved)
         wholes = list(self._iter_whole_stacks(layout, [], saved))
@@ -173,10 +174,10 @@ class StackCache:
         )
 
     def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:
-        """Yield batches of the parameters with equal group, shape, dtype and sharding, with fresh optimizer state.
+        """Group the parameters into the largest possible batches, of equal parameter group, shape, dtype and sharding.
 
-        ``layout`` lists the trained parameters, and those already batched in ``kept`` are skipped. ``saved``, the
-        per-parameter state, is only validated.
+        ``layout`` lists the trained parameters, and those already batched in ``kept`` are skipped. The batches have
+        fresh optimizer state; the caller loads ``saved`` later. Raises InputError if one of its entries is not a dict.
         """
         stacked = {param for views in kept for param in views.stack.params.values()}
         alike: dict[tuple[int, str | None, torch.dtype, torch.device], dict[str, Tensor]] = defaultdict(dict)

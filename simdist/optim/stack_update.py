@@ -25,11 +25,11 @@ class StackUpdate:
     """One optimizer step for a stack of same-shaped parameters, of which only those in ``used`` have a gradient.
 
     If ``is_early``, the step starts during backward and may be abandoned, so nothing is written before :meth:`commit`.
-    If ``is_in_place``, it updates the weights in place, and so reads them only when it is committed.
+    If ``is_in_place``, the update is computed without reading the weights, and :meth:`commit` applies it in place.
 
     To avoid GPU syncs, the step guesses the outcome of data-dependent conditions, such as whether a matrix is well
     conditioned. ``surprises`` has a boolean tensor for each, true if the outcome was not the usual one. If that list is
-    not empty, only :meth:`settle` commits the step.
+    not empty, the caller must call :meth:`settle`, which corrects the update after a wrong guess and then commits it.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -53,7 +53,11 @@ class StackUpdate:
         return settings == self._settings and self.stack.state is self._state and versions == self._versions
 
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
-        """Compute the update from this rank's gradient shards; apply it unless it is speculative and may be redone."""
+        """Compute the update from this rank's gradient shards, and normally apply it at once.
+
+        An update that starts during backward may be abandoned, so it waits for :meth:`commit`. One that defers a
+        numerical check to avoid a GPU sync may need correcting, so it waits for :meth:`settle`.
+        """
         stack = self.stack
         a = self._assignment
         worker = stack.rule_worker.labelled("optimizer", a.stack.title)
@@ -81,9 +85,10 @@ class StackUpdate:
         return usual if self.stack.took_usual_branches else bool(condition)
 
     async def settle(self, is_surprised: bool) -> None:
-        """Apply an update that assumed the result of a numerical check, such as Cholesky success, to avoid a GPU sync.
+        """Apply the update, now that the results of its deferred numerical checks are known.
 
-        ``is_surprised`` means that the check had an unusual result, so the update is first corrected if necessary.
+        To avoid GPU syncs, :meth:`compute` may assume the usual results, such as that Cholesky succeeds. Pass
+        ``is_surprised=True`` if any was unusual. An update built on a wrong assumption is then corrected first.
         """
         assert self._pending is not None
         if is_surprised and self.stack.took_usual_branches:
@@ -93,7 +98,10 @@ class StackUpdate:
         self.commit()
 
     def commit(self) -> None:
-        """Write the update to the parameters and optimizer state, unless its numerical checks await :meth:`settle`."""
+        """Write the computed update to the parameters and the optimizer state.
+
+        If a check, such as Cholesky success, was deferred to avoid a GPU sync, this leaves the write to :meth:`settle`.
+        """
         if self.surprises:
             return
         stack = self.stack
@@ -117,5 +125,5 @@ class StackUpdate:
         return -grad if self._settings.negates else grad
 
     def _to_entries(self, shard: Tensor) -> Tensor:
-        """Return ``shard[None]``, or ``[matrices, rows, columns]`` for a parameter of several matrices (experts)."""
+        """Reshape a parameter's shard into a batch: a matrix becomes ``[1, m, n]``, and experts ``[experts, m, n]``."""
         return shard.flatten(0, -3) if self._assignment.whole else shard[None]

@@ -49,8 +49,9 @@ def partition_by_state(
 def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups: ProcessGroups | None) -> None:
     """Load the per-parameter optimizer state ``saved``, if any, into ``new``, a batch of same-shaped parameters.
 
-    If ``old``, the batch that produced ``saved``, had other hyperparameters, the state is converted. That may
-    communicate over ``groups``, so pass None unless all ranks call this. Raises InputError if the state does not fit.
+    ``old`` is the previous batch, if any. If it was built with other optimizer settings, the state is adapted: for
+    example, low-rank factors restart when their rank changes. That may need an all-reduce over ``groups``, so pass None
+    unless all ranks make this call. Raises InputError if it needs ``groups`` but got None, or the state is invalid.
     """
     stack = new.stack
     if not any(saved.get(param) for param in stack.params.values()):
@@ -66,9 +67,10 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
 
 def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, keys: set[str]) -> None:
-    """Raise InputError if ``saved`` optimizer state that covers a whole batch of parameters does not fit ``stack``.
+    """Raise InputError if parameters that share one indivisible optimizer state have been regrouped, cast or moved.
 
-    ``keys`` name that state, which cannot be split by parameter. ``old`` is the batch that produced it, if known.
+    Some optimizers keep one state for a whole batch of same-shaped parameters, under ``keys`` in the first parameter's
+    entry of ``saved``. The new batch ``stack`` must then match ``old``, the batch at the time of saving (if known).
     """
     params = list(stack.params.values())
     is_intact = old is None or (

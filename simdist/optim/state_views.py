@@ -20,9 +20,10 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 class StateViews:
     """Exposes the batched optimizer state of same-shaped parameters as per-parameter views in ``optimizer.state``.
 
-    ``stack`` holds the parameters and their newly initialized state, which in-place edits of the views change.
-    ``extras`` has each parameter's initial gradient compression state, to be stored beside the views. The attribute
-    ``shapes`` maps each state field to its initial shape for one parameter, or to None if it is empty or not a tensor.
+    Editing a view in place changes the batched state. ``stack`` holds the parameters, and its state must be newly
+    initialized. ``extras`` has each parameter's initial gradient compression state, to be stored beside the views. The
+    attribute ``shapes`` maps each state field to its initial shape for one parameter, or to None if it is empty or not
+    a tensor.
     """
 
     def __init__(self, stack: ParamStack, extras: Mapping[Tensor, dict[str, Any]]) -> None:

@@ -23,8 +23,9 @@ Gradients = Mapping[Tensor, Tensor]
 class StepProgram(NamedTuple):
     """One optimizer step for a set of parameters: it averages their gradients over ``replicas``, then updates them.
 
-    ``targets`` are the batches of same-shaped parameters, and ``updates`` has the pending update of each. ``encoding``
-    compresses what the step sends, and low-rank factors (as in Dion) are sent in ``factor_dtype``, each unless None.
+    ``targets`` are the batches of same-shaped parameters, and ``updates[i]`` computes and applies the update of
+    ``targets[i]``. ``encoding``, if given, compresses what the step sends. ``factor_dtype``, if given, is the dtype in
+    which low-rank factors (as in Dion) are sent.
     """
 
     targets: Sequence[Target]
@@ -55,15 +56,19 @@ class StepProgram(NamedTuple):
             update.commit()
 
     def settle(self, surprises: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
-        """Apply the parameter updates that assumed the usual outcome of a data-dependent condition to avoid a GPU sync.
+        """Apply the updates whose numerical checks, such as whether Cholesky succeeded, were deferred to avoid a sync.
 
-        ``surprises`` is True for the updates whose outcome was unusual, which are first corrected if necessary.
+        ``surprises`` maps each such update to whether a check had an unusual result. An update that wrongly assumed the
+        usual result is recomputed first, which may run collectives on the process groups ``groups``.
         """
         if programs := [update.settle(surprises[update]) for update in self.updates if update in surprises]:
             run_program(self._encode(together(*programs)), groups, self.factor_dtype)
 
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
-        """Return a handle whose ``finish()`` runs this step, sending gradients and low-rank factors concurrently."""
+        """Prepare this step so that it sends gradients and low-rank factors concurrently, and return a handle to it.
+
+        Nothing is sent until the handle's ``advance()`` or ``finish()``. ``groups`` maps mesh axes to process groups.
+        """
 
         async def average_and_update() -> None:
             means = await self._average(grads)

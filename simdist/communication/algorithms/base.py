@@ -71,9 +71,10 @@ class Collectives(Settings, ABC):
 
     @property
     def meets(self) -> float | None:
-        """None if point-to-point sends start at once; otherwise they wait for the matching receive to be posted.
+        """The assumed skew in seconds between ranks, used to time point-to-point sends that wait for their receive.
 
-        The value is the tolerance in seconds within which a send and a receive count as posted simultaneously.
+        Real ranks never post at the same instant, so a receiver's "ready" notification with a latency below this skew
+        counts as already delivered. None means that sends start at once, without waiting for the receive.
         """
         return None
 
@@ -119,7 +120,8 @@ class Plan(Collectives):
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         """Return a pipelined timing model of the collective ``op``, or None to time its rounds of messages in turn.
 
-        Data then crosses the ``members`` ranks without barriers, at equal byte counts. A broadcast starts at ``root``.
+        In a pipelined collective, data flows through the group without barriers between rounds, and every connection
+        carries the same number of bytes. ``members`` is the group size, and ``root`` is the source rank of a broadcast.
         """
         return None
 
