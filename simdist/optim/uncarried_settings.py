@@ -1,4 +1,4 @@
-"""Settings of a simulated run that change its updates or traffic, but that a training script's optimizer ignores."""
+"""Lists the settings that are ignored when a real optimizer is built from a simulation's config, to warn the user."""
 
 from __future__ import annotations
 

@@ -27,8 +27,9 @@ from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
 class WrapperControl:
     """Finds a model's DDP and HSDP wrappers and suspends their gradient all-reduce, which the optimizer replaces.
 
-    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` is the model passed to the
-    optimizer in place of parameters, and ``replicas`` the one passed in place of a process group. Either may be None.
+    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` is the model, if the user
+    built the optimizer from a model instead of a list of parameters. ``replicas`` is a model (e.g. a DDP wrapper) whose
+    data-parallel process group the user told the optimizer to use. Either may be None.
     """
 
     def __init__(
@@ -73,9 +74,10 @@ class WrapperControl:
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
-        """Suspend the gradient all-reduce of the model's DDP wrapper, if ``module`` contains it, before its forward.
+        """Look in ``module`` for a DDP wrapper of the optimizer's parameters, and suspend its gradient all-reduce.
 
-        Returns True if the search for a wrapper can stop: one is known, or the model is running a training forward.
+        A global forward pre-hook calls this on each module that is about to run. Returns True if that hook can be
+        removed, because a wrapper is known or the model has started a forward pass with gradients enabled.
         """
         if not any(param in self._params for param in module.parameters()):
             return False

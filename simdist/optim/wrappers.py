@@ -37,9 +37,10 @@ def accepts_flat_params(rule: Rule) -> bool:
 
 
 def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Collection[Tensor]) -> None:
-    """Raise InputError if FSDP1 has flattened parameters whose shapes the optimizer ``rule`` needs to find matrices.
+    """Raise InputError if FSDP1 has flattened a parameter whose original shape the optimizer ``rule`` needs.
 
-    ``names`` names all parameters. ``unassigned`` are those whose optimizer or weight decay is chosen by their shape.
+    Only the parameters in ``unassigned`` need their shapes: the user did not specify whether they are weight matrices,
+    which decides their optimizer and weight decay. ``names`` maps every parameter to its name.
     """
     managed = [param for param in names if getattr(param, "_fsdp_flattened", False)]
     # Without sharding, use_orig_params keeps the shapes.
@@ -54,7 +55,10 @@ def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Col
 
 
 def check_not_replaced(module: nn.Module, names: Mapping[Tensor, str]) -> None:
-    """Raise InputError if ``module`` has gradients but no longer contains any optimized parameter in ``names``."""
+    """Raise InputError if all of the optimizer's parameters were replaced in ``module``, e.g. by ``fully_shard``.
+
+    ``names`` maps the optimizer's parameters to their names. Nothing is raised until ``module`` has gradients.
+    """
     params = list(module.parameters())
     if names and names.keys().isdisjoint(params) and any(param.grad is not None for param in params):
         raise InputError(

@@ -153,9 +153,10 @@ class Rule(Settings, ABC):
     def count_smallest_batch(self, stack: Stack) -> int:
         """Return how many of the same-shape parameters in ``stack`` must have gradients before their update can start.
 
-        This sets how far the update can overlap with backward (``overlap.policy: dataflow``, or ``buckets`` in
-        ``simdist.optim``). The default is 1 for an elementwise optimizer, all of them if costs depend on the data, and
-        otherwise one matrix per rank that shares the update. If a subclass inherits this, trial updates verify it.
+        A smaller number lets more of the update overlap with backward (``overlap.policy: dataflow``, or ``buckets`` in
+        ``simdist.optim``). By default, an elementwise optimizer needs 1, and one that picks message sizes or FLOPs from
+        tensor values needs all. Any other needs k if it divides the matrices among k ranks. For a user's subclass,
+        simdist checks this default by running the optimizer on test inputs.
         """
         if self.elementwise:
             return 1
@@ -171,7 +172,8 @@ class Rule(Settings, ABC):
     def supports_shard_dim(self, shape: tuple[int, ...], dim: int) -> bool:
         """Return whether a parameter of this shape may be sharded along ``dim`` instead of dimension 0.
 
-        An elementwise optimizer then sees that dimension first, and a matrix optimizer sees matrices sharded by rows.
+        Shards are permuted before the optimizer gets them. An elementwise optimizer gets ``dim`` moved to the front. A
+        matrix optimizer supports only the row dimension, e.g. 1 in ``[experts, rows, cols]``.
         """
         return self.elementwise or (self.by_matrix and dim == len(shape) - 2)
 
@@ -229,7 +231,8 @@ class Rule(Settings, ABC):
     async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
         """Compute what an optimizer step needs from the loss or its Hessian, before any parameter is updated.
 
-        Returns the optimizer state to update each of ``inputs`` with. Called instead of :meth:`prepare_step` if the
+        Each item of ``inputs`` has the weights, gradients and optimizer state of one group of same-shape parameters.
+        Returns one state per group, which :meth:`update` then receives. Called instead of :meth:`prepare_step` if the
         class sets :attr:`needs_closure`.
         """
         return await self.prepare_step(inputs, worker)
@@ -265,8 +268,9 @@ class Rule(Settings, ABC):
         """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
 
         Args:
-            grads: Each parameter's read-only gradient shard, ``[k, rows, ...]``; all hold k tensors, e.g. k experts.
-            keeps_state: Whether ``state`` must also stay unchanged until the returned object's ``apply`` is called.
+            grads: One read-only gradient shard per parameter, ``[k, rows, ...]``. k is 1 unless each parameter is
+                itself a batch of k matrices, such as MoE experts.
+            keeps_state: If True, do not modify ``state`` before the returned object's ``apply`` is called.
             guess: Takes a condition tensor and its usual value, and returns the branch to take without synchronizing
                 with the device. After a wrong guess, the caller calls ``correct`` on the returned object.
         """
@@ -357,8 +361,9 @@ class Rule(Settings, ABC):
     def describe_state(self) -> dict[str, StateLayout]:
         """Map optimizer state field names to their sharding, so that a checkpoint can resume at another world size.
 
-        Each listed field has one item per stacked parameter. An unlisted field is sharded (``"rows"``) if each item has
-        as many rows as the parameter's shard, and otherwise replicated (``"shared"``).
+        A listed field must be a tensor that stacks the states of same-shape parameters, e.g. ``[parameters, rows,
+        cols]`` for momentum. The sharding of an unlisted field is inferred from its shape. If it has as many rows as
+        the parameter's shard, it is taken to be sharded (``"rows"``), and otherwise replicated (``"shared"``).
         """
         return {}
 
@@ -374,8 +379,9 @@ class Rule(Settings, ABC):
         """Reshard a checkpoint's optimizer state to another FSDP group size; return one serialized state per new rank.
 
         ``saved`` has each old rank's serialized state, and ``x`` each new rank's parameter shards; ``old`` and ``new``
-        describe the parameters before and after. The default, None, reshards by :meth:`describe_state`. Override this
-        for a state that is equal on all replicas and whose structure changes in training.
+        describe the parameters before and after. The base method returns None, and the caller then reshards the state
+        as :meth:`describe_state` specifies. Override this for a state that is equal on all replicas and whose structure
+        changes in training.
         """
         return None
 

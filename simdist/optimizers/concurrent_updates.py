@@ -19,8 +19,9 @@ async def update_together(
 ) -> list[Any]:
     """Run ``updates``, one optimizer step per parameter group in ``assignments``, concurrently; return the results.
 
-    ``at_once`` limits how many run at a time. Groups may issue different collectives if only some are zero-padded. With
-    no limit, they then wait for each other at each collective between replicas, so that the latencies still overlap.
+    ``at_once`` limits how many steps run at a time. A group whose matrices do not divide evenly among ranks can need
+    extra collectives, and so fall behind the others. In that case, if ``at_once`` is None, each collective between
+    replicas is held until every group has reached one. They are then issued together, so their latency is paid once.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

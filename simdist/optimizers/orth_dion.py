@@ -58,14 +58,16 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     """Orth-Dion: low-rank updates with two orthonormal factors and error feedback (arXiv 2605.16341).
 
     Applies to hidden-layer weight matrices. Each step adds the error-feedback residual R to the gradient, giving M, and
-    approximates M as ``W U^T`` with an orthonormal left factor U. There are two conventions for updating R:
+    approximates M as ``W U^T`` with orthonormal U. The weights move along ``Vbar U^T``, where Vbar is W
+    orthonormalized. Settings call U the left factor and W the right, as in ``M^T = U W^T``. There are two conventions
+    for updating R:
 
     - ``"paper"``: ``R <- beta (M - W U^T)``. Beta 1 keeps the entire approximation error; 0 disables error feedback.
     - ``"code"``: ``R <- M - beta W U^T``. Beta 1 removes the entire approximation; 0 removes nothing. Dion's momentum
       corresponds to ``beta = 1 - mu``.
 
     They agree only at beta 1, the default. For the published language models, the convention, beta, the update scale
-    and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects the paper's Vbar, and
+    and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects how Vbar is computed, and
     ``diagnostics.every`` records the update's spectral norm as ``nu``.
 
     Bytes: As for ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2``
@@ -84,8 +86,9 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
         error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
-        form: ``momentum`` changes three defaults, to ``error_feedback: code``, ``beta: 0.5`` and ``scale: spectral``.
-            At that scale, it trains small models better than the ``paper`` error feedback does (docs/findings.md).
+        form: a preset. ``paper`` keeps all defaults. ``momentum`` changes three, to ``error_feedback: code``,
+            ``beta: 0.5`` and ``scale: spectral``. At that scale, it trains small models better than the ``paper`` error
+            feedback does (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"

@@ -71,9 +71,9 @@ class Assignment:
         return self._placement
 
     def worker(self, worker: Worker) -> Worker:
-        """Return ``worker``, a rank's handle for collectives, with the FSDP group that this group's optimizer must use.
+        """Return ``worker``, a rank's handle for collectives, with its FSDP group cut to the ranks that share a matrix.
 
-        That is the ranks that share each matrix: fewer under expert parallelism, and one if shards hold whole matrices.
+        Expert parallelism shards a matrix over fewer ranks. If each rank holds whole matrices, the group has size 1.
         """
         worker = self.placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
@@ -83,7 +83,11 @@ class Assignment:
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this rank's shards (``local``, by name) of the group into a padded ``[..., parameters, rows, ...]``."""
+        """Stack this rank's shards of these parameters (``local``, by name) into one tensor for the optimizer.
+
+        The result is ``[parameters, *shard]``, with all-zero entries appended up to ``self.stack.count``. If several
+        ranks are simulated in one tensor, the dimensions that index them stay in front.
+        """
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
         if self._slices is not None:  # tensor parallelism occurs only in dry runs, which need no values
@@ -99,10 +103,11 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return mmap-backed zeros ``[*workers, parameters, *shard]``, given one shard ``like`` ``[*workers, *shard]``.
+        """Allocate a zero tensor to stack these parameters' gradients in, using mmap so that unwritten pages are free.
 
-        Pages take memory only once written. Returns None if ``like`` is no CPU tensor or has no worker dimensions, if
-        this group's shards total under 32 MiB, or if the optimizer needs them in another shape.
+        ``like`` is one gradient for several simulated ranks, ``[*ranks, *shard]``; the result is
+        ``[*ranks, parameters, *shard]``. Returns None if ``like`` is not a plain CPU tensor or has no rank dimensions,
+        if the gradients total under 32 MiB, or if the optimizer needs them in another shape.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -212,9 +217,10 @@ def stacks(
 
 
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
-    """Return whether the optimizer ``rule`` updates a parameter in every replica, instead of dividing that work.
+    """Return whether each data-parallel replica computes a parameter's whole optimizer update redundantly.
 
-    This holds if ``placement`` is tensor- or expert-parallel and the optimizer collects whole matrices on one rank.
+    Usually, replicas may divide the matrices to orthonormalize among themselves. They do not if ``placement`` is
+    tensor- or expert-parallel and the optimizer ``rule`` works on whole matrices, as Muon does.
     """
     return placement != UNSPLIT and rule.tensor_form == "owners"
 
@@ -225,7 +231,10 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
 
 
 def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
-    """Return how many parameters of ``shape``, sharded on ``dim``, make a batch that gives each rank one matrix."""
+    """Return how many parameters to update at once so that each rank gets one whole matrix to orthonormalize.
+
+    One parameter of ``shape``, sharded on ``dim``, can hold several matrices: 8 ranks need only 2 with 4 experts each.
+    """
     if placement.tensor > 1:
         return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
     size = mesh.owners
@@ -249,9 +258,10 @@ def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshSha
 def _assignment(
     rule: Rule, names: tuple[str, ...], shape: tuple[int, ...], decay: float, mesh: MeshShape, skips: bool, dim: int = 0
 ) -> Assignment:
-    """Group the parameters ``names``, of equal ``shape`` and sharded along ``dim``, for the optimizer ``rule``.
+    """Build the description of how the parameters ``names`` are stacked into one tensor for the optimizer ``rule``.
 
-    ``decay`` is their weight decay, and ``skips`` whether a step can leave one of them without a gradient.
+    All have the unsharded ``shape``, are sharded along ``dim`` and use the weight decay ``decay``. ``skips`` is whether
+    a step can leave one of them without a gradient.
     """
     shape = move_to_front(shape, dim)
     rows = -(-shape[0] // mesh.shards)
@@ -281,7 +291,10 @@ def _assignment(
 
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
-    """Return the parameter group ``a`` adapted to tensor parallelism, given its parameters' unsliced ``shape``."""
+    """Return a copy of parameter group ``a`` with the matrix shape and count to update under tensor parallelism.
+
+    ``shape`` is a parameter's shape before tensor parallelism slices it, and ``dim`` is the dimension that FSDP shards.
+    """
     form = a.rule.tensor_form
     assert form is not None
     size = a.placement.tensor

@@ -19,7 +19,10 @@ from simdist.program.transfer_labels import Wire
 
 
 def count_sent_matrices(stack: Stack, worker: Worker) -> int:
-    """Return how many matrices of the zero-padded batch ``stack`` replicas send: by default, all but the padding."""
+    """Return how many of the matrices in ``stack`` are included in a collective between data-parallel replicas.
+
+    For 3 matrices that are padded with zeros to a batch of 4, this is 3, or 4 if ``mesh.send_padding`` is set.
+    """
     return stack.count if worker.mesh.replicas.label.options.sends_padding else len(stack.names)
 
 
@@ -37,7 +40,11 @@ async def average_matrices(
 async def average_products(
     stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
 ) -> Tensor:
-    """Average the matrix batch ``multiply(*operands)`` over replicas, lazily to save memory; log it as ``part``."""
+    """Return the mean over replicas of the batched matmul ``multiply(*operands)``; log the all-reduce as ``part``.
+
+    ``stack`` specifies which matrices are zero padding, which by default is not sent. To save memory, the simulator may
+    run the matmul for only a few ranks at a time.
+    """
     count = count_sent_matrices(stack, worker)
     products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)
     return pad_batch(await worker.mesh.replicas.mean(products, part=part), -3, stack.count)

@@ -24,8 +24,8 @@ class Stack:
         count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which are sent between shards
             but by default not between replicas.
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.
-        keys: name of each entry, None for dummies. If each shard holds different matrices, this lists the entries of
-            all shards (``shards x count``).
+        keys: ``names`` followed by None for each dummy. The exception is a parameter like ``[experts, m, n]``, whose
+            shards are whole matrices: ``keys`` then lists the ``count`` entries of every FSDP rank in turn.
         title: the name under which the stack's transfers are logged.
         skips: whether individual parameters can skip steps and so need their own step counts (:meth:`counter`).
         turned: whether this stack describes transposed matrices (:meth:`transposed`).
@@ -84,8 +84,9 @@ class Stack:
     def per_matrix(self, like: Tensor, worker: Worker, make: Callable[[str], Tensor]) -> Tensor:
         """Call ``make(name)`` for each of the stacked weight matrices and stack the results, with zeros for padding.
 
-        The values do not depend on the mesh. The result is ``[..., matrices, *result shape]``, with as many leading
-        dimensions as ``like`` (``[..., matrices, rows, cols]``).
+        Use it for random state that is seeded by name, which is then the same at any world size. The result is ``[...,
+        matrices, *result shape]``; its leading dimensions broadcast against those of ``like``, ``[..., matrices, rows,
+        cols]``. If ranks hold different matrices (e.g. experts), only those of ``worker`` are returned.
         """
         names = [key for key in self.keys if key is not None]
         # Meta tensors have no values, so one matrix represents all of them.

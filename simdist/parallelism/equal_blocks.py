@@ -17,9 +17,10 @@ T = TypeVar("T")
 def share_between_blocks(worker: Worker, function: Function) -> Function:
     """Return ``function`` memoized by argument shapes in a dry run on meta tensors, and unchanged in real training.
 
-    Identical layers then share one call of ``function(pieces, tensors, ...)``, where ``pieces`` describe a layer's
-    sharded parameters. ``tensors`` and the result are each a tensor, or a dict of tensors by parameter name. Further
-    arguments may affect the result's shapes only if they are passed by keyword.
+    This lets identical layers share one call; ``worker`` holds the cache. The first argument of ``function`` must list
+    the layouts of a layer's parameters. Its second argument and its result are each a tensor, or a dict of tensors by
+    parameter name. Keyword arguments are part of the cache key. Further positional arguments are not, so they must not
+    affect the result's shapes.
     """
     results = worker.ops.block_results
     if results is None:
@@ -46,7 +47,7 @@ async def share_requests(
     """Return ``await run()``; in a dry run on meta tensors, replay the collectives and result of an identical layer.
 
     ``pieces`` describe the sharded parameters that ``run`` works on. The cache key is their shapes, ``key`` and the
-    shapes of ``inputs`` (tensors in nested lists). Neither these two nor the result may contain parameter names.
+    shapes of ``inputs`` (tensors in nested lists). Keep parameter names out of ``key``, ``inputs`` and the result.
     """
     results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)

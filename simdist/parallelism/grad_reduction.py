@@ -120,10 +120,10 @@ class Reduction:
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Return how the flattened gradients of the parameters ``buffer`` will be reduced, as a hint to save memory.
+        """Return how a gradient bucket will be reduced, so that the simulator can sum it early to save memory.
 
-        The result describes their reduce-scatter or all-reduce, so that the simulator can sum the ranks' gradients as
-        it computes them. It is ``"own"`` if each rank's gradient is needed separately, e.g. for compression.
+        ``buffer`` lists the bucket's parameters. The result is a ``ReduceScatter`` or ``Reduce`` (all-reduce) request
+        without a tensor, or the string ``"own"`` if each rank's gradient is needed separately, e.g. for compression.
         """
         kept_apart = self.deferred or any(self.compressed("replicas", piece) for piece in buffer)
         by_replicas = self.layout.mesh.shards == 1 and kept_apart
@@ -154,8 +154,9 @@ class Reduction:
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
         """Return whether to store every rank's gradients for all buckets, to avoid a second backward pass.
 
-        ``uses`` is ``"own"`` for the buckets that a compressor reads rank by rank; the others are needed only as sums,
-        which would be computed later. All are stored if that at most doubles the gradients' memory.
+        ``uses[bucket]`` is ``"own"`` if a compressor needs each rank's gradient, which must then be stored. For other
+        buckets, the simulator can store nothing and rerun backward when their sum over ranks is needed. Returns True if
+        storing those too at most doubles the gradients' memory.
         """
         if self.chosen.replicas is None and self.chosen.shards is None:
             return False
@@ -260,7 +261,10 @@ class Reduction:
         return values, new
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
-        """Split ``flat``, the gradients of the parameters ``buffer``, into a ``[..., shards, rows, ...]`` for each."""
+        """Split the reduce-scatter input ``flat`` into one gradient for each parameter listed in ``buffer``.
+
+        Each gradient has the shape ``[..., FSDP ranks, *shard shape]``.
+        """
         chunks = flat.unflatten(-1, (buffer[0].count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
@@ -316,7 +320,10 @@ class Reduction:
     async def _combine(
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Average gradients with their compressor, whose states were ``before``; return the means and new states."""
+        """Average ``gradients`` over the mesh axis ``axis`` with their compressor; return the means and its new states.
+
+        ``before`` has the compressor's old states. All three lists have one item per gradient, in the same order.
+        """
         method = self.get_compressor(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}

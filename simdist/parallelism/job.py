@@ -36,11 +36,13 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 
 class BatchCosts:
-    """Computes each micro-batch's ratio of actual to nominal FLOPs, to time models whose FLOPs depend on the data.
+    """Corrects the simulated compute time of models whose FLOPs depend on the data, e.g. on the sequence length.
 
-    A result maps FSDP unit names to (forward, backward) ratios. ``accumulate`` is the micro-batches per step and
-    ``shards`` the FSDP group size. With ``lockstep``, all ranks share one simulated clock, so all get the ratios
-    of the slowest replica, in which each micro-batch takes as long as on its slowest rank.
+    Each FSDP unit has a fixed estimate of its FLOPs per micro-batch. The methods return a micro-batch's actual FLOPs
+    divided by that estimate, as ``{unit name: (forward, backward)}``.
+
+    ``accumulate`` is the micro-batches per step and ``shards`` the FSDP group size. With ``lockstep`` (synchronous
+    training), all ranks get the slowest replica's ratios. Within a replica, each micro-batch's slowest rank counts.
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
@@ -51,10 +53,11 @@ class BatchCosts:
         self._slowest: dict[tuple[int, int, int | None], list[CostScales]] = {}
 
     def select(self, worker: Worker, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return ``{FSDP unit: (forward, backward)}`` ratios of actual to nominal FLOPs for micro-batch ``micro``.
+        """Return the factors by which to scale the model's fixed FLOP estimate when timing micro-batch ``micro``.
 
-        Ranks that share a simulated clock all get the slowest one's ratios. The dict is empty if FLOPs do not depend on
-        the data. ``data_shard`` is the dataset partition to read, or None for the rank's own.
+        The result is ``{FSDP unit name: (forward, backward)}``, or empty if FLOPs do not depend on the data. In
+        synchronous training, all ranks get the slowest replica's factors. ``data_shard`` is the dataset partition to
+        read, or None for the rank's own.
         """
         if self._task.scale_costs is None:
             return {}
@@ -66,9 +69,10 @@ class BatchCosts:
         return self._slowest[key][micro]
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Return ``{FSDP unit: (forward, backward)}`` ratios of actual to nominal FLOPs for micro-batch ``micro``.
+        """Load micro-batch ``micro`` of rank ``index``; return its FLOPs divided by the model's fixed FLOP estimate.
 
-        It is loaded for rank ``index``, from the dataset partition ``data_shard`` or, if None, from that rank's own.
+        The result is ``{FSDP unit name: (forward, backward)}``. ``data_shard`` is the dataset partition to read, or
+        None for that rank's own.
         """
         task = self._task
         count = self._accumulate
@@ -77,7 +81,10 @@ class BatchCosts:
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))
 
     def measure(self, micro: MicroBatch) -> CostScales:
-        """Return, by FSDP unit name, this micro-batch's (forward, backward) FLOPs over the unit's stored estimates."""
+        """Return the FLOPs of ``micro`` divided by the model's fixed estimate of FLOPs per micro-batch.
+
+        The result is ``{FSDP unit name: (forward, backward)}``, or empty if FLOPs do not depend on the data.
+        """
         return {} if self._task.scale_costs is None or micro.data is None else self._task.scale_costs(micro.data)
 
     def _find_slowest(self, workers: int, step: int, data_shard: int | None) -> list[CostScales]:
@@ -107,7 +114,7 @@ class Job:
         reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
         gradient_sync: Whether replicas average gradients during backward (``by_unit``) or ``once`` at its end.
         uniform: Whether all workers issue the same operations, so that diagnostics may use collectives over them all.
-        batched: Whether the optimizer updates its matrices in batches of one per worker, instead of all at once.
+        batched: Whether N ranks update same-shape matrices N at a time, one on each rank, instead of all at once.
         compressions: The gradient compression or robust aggregation for each mesh axis.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
         vectors_apart: Whether biases and norm weights are sent separately from matrices.
@@ -127,11 +134,12 @@ class Job:
         stages: The model's pipeline stages; empty without pipeline parallelism.
         lr_factor: Optionally maps a step to an additional factor on its scheduled learning rate.
         shard_dims: The sharded dimension of the parameters for which it is not 0 (``mesh.shard_dim``).
-        shard_rules: The inner and outer optimizers, all of which must support a parameter's sharded dimension. Empty if
-            the training method needs dimension 0.
+        shard_rules: The optimizers that must all agree before a parameter is sharded along a dimension other than 0. If
+            empty, every parameter is sharded along dimension 0.
         transforms: The transforms that change each gradient before it is clipped, such as differential privacy and SAM.
         sharding: Whether the ``optimizer`` state, the ``gradients`` too, or everything is sharded (``mesh.sharding``).
-        defers_replica_sync: Whether ``sync_every`` applies only to shards, and replicas average once per step.
+        defers_replica_sync: Whether to all-reduce over replicas only after the last micro-batch, even though
+            ``sync_every`` reduce-scatters after each one, as with FSDP2's ``set_requires_all_reduce(False)``.
         offloads: Whether the state of an outer optimizer stays in host memory between its steps.
     """
 
@@ -223,9 +231,11 @@ class Job:
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
 
     def exempt_server(self, trainers: int) -> Job:
-        """Return a copy of the job in which the parameter server, replica 0, is not counted as a Byzantine attacker.
+        """Return a copy of the job in which the Byzantine attackers start after the parameter server, replica 0.
 
-        Attackers are the lowest ranks, so their count grows by the server's ranks. ``trainers`` counts other replicas.
+        Ranks below ``attack.workers`` attack, but the server computes no gradients. That bound is therefore raised by
+        the server's ranks, to keep the requested number of real attackers. Raises InputError if that number is too
+        large for ``trainers``, the number of replicas that train.
         """
         if (attack := self.attack) is None:
             return self
@@ -380,7 +390,10 @@ class Job:
 
 
 def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
-    """Scale a pass's FLOP, element and kernel counts to ``micro_batches`` passes; below 1, to one smaller batch."""
+    """Scale the FLOP, element and kernel counts of one forward or backward pass to ``micro_batches`` passes.
+
+    A fraction such as 0.5 means one pass on half a batch: half the FLOPs, but the same weights and number of kernels.
+    """
     if operators is None or not micro_batches:
         return None
     return operators.resize_batch(micro_batches) if micro_batches < 1 else operators.scale(micro_batches)

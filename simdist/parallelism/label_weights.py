@@ -49,8 +49,11 @@ async def weigh_labels(
     """All-reduce the label counts of ``step``; return micro-batch loss weights under which all labels count equally.
 
     ``data_shard`` and ``owner`` select another dataset partition or another rank's batches in place of this rank's own.
-    Weights would undo bounds on an example's or worker's influence, so all are 1 under differential privacy (or without
-    a ``task.label_counter``), and counts are summed over shards, then replicas, stopping before a robust aggregator.
+    All weights are 1 if the task has no ``label_counter``.
+
+    Weights must not undo a bound on one example's or worker's influence. Under differential privacy, all are therefore
+    1. Likewise, if replicas use a robust aggregator (e.g. a median), labels are counted only within each replica. If
+    FSDP ranks use one, each rank counts only its own.
     """
     if (counter := job.task.label_counter) is None or job.privacy is not None:
         return LabelWeights()

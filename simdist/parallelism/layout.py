@@ -144,6 +144,7 @@ class Layout:
     def narrow_for_update(self, worker: Worker) -> Worker:
         """Return a copy of ``worker`` that lets the timing simulation overlap the optimizer step with backward.
 
+        The copy tags each operation that it logs with the gradients it depends on, so that it need not wait for others.
         ``worker`` is returned unchanged if an optimizer needs the loss or all gradients, e.g. for a global norm.
         """
         if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
@@ -214,7 +215,10 @@ class Layout:
         return local
 
     def stack(self, local: Values) -> list[Tensor]:
-        """Stack this rank's shards ``local`` into a padded ``[..., parameters, rows, ...]`` per same-shape group."""
+        """Stack this rank's shards (``local``, by name) into one tensor for each group of same-shape parameters.
+
+        All-zero entries are appended to a stack if its optimizer needs to divide the entries evenly among ranks.
+        """
         return [assignment.joined(local) for assignment in self.assignments]
 
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
@@ -250,7 +254,10 @@ class Layout:
         return {name: x for group in gathered for name, x in group.items()}
 
     async def regather(self, unit: UnitLayout, local: Values, worker: Worker) -> None:
-        """All-gather an FSDP unit's shards ``local`` again, only to log the traffic; the caller kept the result."""
+        """Repeat the all-gather of an FSDP unit's shards ``local``, only to log its traffic.
+
+        Real FSDP would have freed the full parameters, but the simulator still has them from the first all-gather.
+        """
         await together(*(self._gather_flat(group, local, worker) for group in unit.groups))
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
@@ -295,7 +302,10 @@ class Layout:
         return flat if dtype is None else flat.to(dtype)
 
     def pack_into(self, buffer: tuple[Piece, ...], gradients: Values, out: Tensor, add: bool = False) -> Tensor:
-        """Copy or ``add`` the ``gradients`` of the parameters ``buffer`` to the flat reduce-scatter input ``out``."""
+        """Copy unsharded ``gradients`` into the flat reduce-scatter input ``out``, and return ``out``.
+
+        ``buffer`` lists the parameters to include. With ``add``, their gradients are added to ``out`` instead.
+        """
         columns = out.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in buffer], -1)
         for piece, chunks in zip(buffer, columns, strict=True):
             piece.write_chunks(gradients[piece.name], chunks, add)
@@ -306,9 +316,10 @@ class Layout:
         return self.mesh.shards * max(p.size for p in buffer) > _LARGE_PARAMETER
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Describe, without running it, the first collective on the gradients of the parameters ``buffer``.
+        """Describe, without running it, the first collective on a gradient bucket; ``buffer`` lists its parameters.
 
-        That is a reduce-scatter under FSDP and an all-reduce under DDP. The result is ``"own"`` if there is neither.
+        Returns a request without a tensor: ``ReduceScatter`` under FSDP, or ``Reduce`` (all-reduce) under DDP. If
+        neither runs, so that each rank keeps its own gradients, returns the string ``"own"``.
         """
         mesh = worker.mesh
         wire = buffer[0].wire
@@ -323,7 +334,7 @@ class Layout:
         return await buffer[0]._get_shard_axis(worker).reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Split ``flat``, a reduce-scatter's output, into this rank's shards of the parameters ``buffer``, by name."""
+        """Split the reduce-scatter output ``flat`` into a gradient shard for each parameter listed in ``buffer``."""
         return share_between_blocks(worker, self._cut)(buffer, worker.ops.realize(flat))
 
     async def average_buffer(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
@@ -388,8 +399,10 @@ def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
 def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
     """Return the element count and ready time of each of the gradients ``names`` of an FSDP unit, earliest first.
 
-    A ready time is the fraction (0 to 1) that has run of the uninterrupted part of the unit's backward that computes
-    the gradient. ``registered`` adds each parameter's position in the model, DDP's bucket order if some can go unused.
+    A ready time of 0.5 means halfway through the unit's backward. If that backward runs in separate parts, like the
+    root's output head and embedding, the time refers to the part that computes the gradient.
+
+    ``registered`` adds each parameter's position in the model, by which DDP buckets under ``find_unused_parameters``.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 
 class SegmentPass(NamedTuple):
-    """One entry of FSDP's forward or backward schedule: a segment of a unit's computation between calls of other units.
+    """One entry of the forward or backward schedule: an uninterrupted piece (segment) of one FSDP unit's compute.
+
+    A transformer block is one segment; the root unit has two, embedding and head. DDP is treated as unsharded FSDP.
 
     Attributes:
         gathers: Units that are all-gathered before the segment runs.
@@ -33,7 +35,7 @@ class SegmentPass(NamedTuple):
             because DDP's buckets cover all trainable parameters.
         completes: In backward, whether the unit's gradients are complete after this segment.
         frees: Whether the unit's unsharded parameters are freed after this segment.
-        stretch: Index of the segment in the task's forward segments, or None if ``runs`` is False.
+        stretch: Position of the segment in the model's forward pass, or None if ``runs`` is False.
         forward_operators, backward_operators: Totals over each pass's matmul and attention kernels, or None if unknown.
     """
 
@@ -70,9 +72,9 @@ class PassOrder(NamedTuple):
 
 
 def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
-    """Return the default forward schedule: the FSDP units one after another, as one entry with its FLOPs per call.
+    """Return the default forward schedule, in which the FSDP units run in order. Each call of a unit is one entry.
 
-    The root unit appears first with no FLOPs and last with all of them, as if it held the embedding and output head.
+    The root unit is both first and last, as if it held the embedding and head. Its own FLOPs all go to the last entry.
     """
     segments = [_describe_call(unit, unit.calls) for unit in units if not unit.root for _ in range(unit.calls)]
     for unit in units:
@@ -83,7 +85,7 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
 
 def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
-    """Return the compute cost of one call of an FSDP unit that forward calls ``calls`` times, all at equal cost."""
+    """Return the forward schedule's entry for a single call of an FSDP unit, with ``1 / calls`` of the unit's FLOPs."""
     forward, backward = (operators and operators.scale(1 / calls) for operators in unit.operators)
     segment = ForwardSegment(unit.name, unit.forward_flops / calls, unit.backward_flops / calls)
     return segment._replace(forward_operators=forward, backward_operators=backward)
@@ -159,7 +161,10 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
 
 
 def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
-    """Return a copy of the kernel statistics ``operators`` with the number of weight elements set to ``weights``."""
+    """Return a copy of a pass's FLOP and memory traffic counts, ``operators``, with its ``weights`` field replaced.
+
+    That field counts the weight and weight-gradient elements that the pass accesses, whatever the batch size.
+    """
     return operators and operators._replace(weights=weights)
 
 

@@ -122,7 +122,7 @@ class Replica(ReplicaEvaluation):
         )
 
     def init_optimizers(self, worker: Worker, params: Sequence[Tensor]) -> list[Any]:
-        """Return each parameter group's initial optimizer state; ``params`` has its shards stacked over parameters."""
+        """Return each parameter group's initial optimizer state, given one tensor of stacked shards per group."""
         return [a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, params, strict=True)]
 
     @uniform
@@ -139,10 +139,11 @@ class Replica(ReplicaEvaluation):
         """Run one training step, without validation, and report the mean training loss before the update.
 
         Args:
-            hook: Corrects the clipped gradients before the optimizer receives them.
+            hook: An async function that takes the clipped gradient shards and returns those that the optimizer gets.
             data_shard: Index of the dataset partition to train on, or None for the worker's own data.
-            pipeline: The options of a job that is one stage of a pipeline. Only the last stage reports a loss.
-            gradient: A transform that derives the gradient from extra passes, such as SAM. It replaces the job's own.
+            pipeline: Options for this step if the replica is a pipeline stage. Only the last stage reports a loss.
+            gradient: A method that derives the gradient from extra passes, such as SAM, to use instead of any such
+                method in the run's config.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
@@ -249,9 +250,10 @@ class Replica(ReplicaEvaluation):
     async def _run_passes(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Run forward and backward; return the training state, reduced gradient shards and possibly lazy losses.
+        """Run forward and backward; return the training state, reduced gradient shards and this rank's losses.
 
-        ``data_shard`` is the dataset partition to read (None: the worker's own). There is one loss per gradient sync.
+        ``data_shard`` is the dataset partition to read (None: the worker's own). There is one loss per gradient sync. A
+        loss may be a placeholder, which ``worker.ops.realize`` turns into a tensor.
         """
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
@@ -265,7 +267,11 @@ class Replica(ReplicaEvaluation):
     async def _run_stage(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Run a pipeline stage's (or a custom) forward and backward; return (state, mean gradient shards, losses)."""
+        """Run forward and backward for a pipeline stage, or with the custom ``passes`` given to the constructor.
+
+        Returns the training state, the gradient shards averaged over data-parallel ranks, and a list with the loss.
+        ``data_shard`` is the dataset partition to read (None: the worker's own).
+        """
         assert self._stage_passes is not None
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
@@ -331,11 +337,16 @@ class Replica(ReplicaEvaluation):
         computes: bool = True,
         scales: CostScales | None = None,
     ) -> tuple[Values, CompressionStates]:
-        """Simulate backward, reducing each FSDP unit's gradients once complete; return (mean shards, new ``memories``).
+        """Replay the collectives and compute time of FSDP's backward, reducing gradients that autograd computed before.
 
-        ``local`` has this rank's parameter shards, and ``memories`` the gradient compressors' states. ``packed`` maps
-        each bucket's parameters to their precomputed flat gradients, and is emptied. ``scales`` maps unit names to
-        (forward, backward) ratios of actual to nominal FLOPs. ``computes=False`` omits all-gathers and compute time.
+        Returns this rank's shards of the averaged gradients, and the gradient compressors' new states.
+
+        Args:
+            local: This rank's parameter shards, by name.
+            packed: The flat gradients of each bucket, keyed by its parameters. This dict is emptied.
+            memories: The gradient compressors' current states.
+            computes: If False, only reduce the gradients, without all-gathers or compute time.
+            scales: Multipliers of each FSDP unit's (forward, backward) FLOPs, by unit name.
         """
         reduced: Values = {}
         new: CompressionStates = {}
@@ -418,7 +429,11 @@ class _StepPasses:
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
 
     async def run(self) -> list[Any]:
-        """Run forward and backward on all micro-batches; return one possibly lazy loss per gradient reduction."""
+        """Run forward and backward on all micro-batches, and return this rank's losses.
+
+        Micro-batches whose gradients are accumulated and then reduced together share one loss. A loss may be a
+        placeholder, which ``worker.ops.realize`` turns into a tensor.
+        """
         job = self._replica.job
         return await repeat_each(
             self._worker,
@@ -571,8 +586,9 @@ class _DirectionalDerivative(GradientTransform):
 class StepClosure:
     """Gives an optimizer the current step's loss, averaged over workers, and Hessian-vector products of that loss.
 
-    ``params`` has this rank's shards, stacked over same-shape parameters, and ``losses`` its possibly lazy loss per
-    gradient sync. ``rerun`` repeats forward and backward with a transformed loss and returns the mean gradient shards.
+    ``params`` has this rank's shards, stacked over same-shape parameters. ``losses`` are tensors, or placeholders for
+    them, that sum to this rank's loss. ``rerun(transform)`` repeats forward and backward and returns the averaged
+    gradient shards. For a Hessian-vector product, ``transform`` replaces the loss by ``dot(grad(loss), vector)``.
     """
 
     def __init__(

@@ -1,19 +1,21 @@
 """Compressed (e.g. int4) averaging of Dion's low-rank factors P and W over replicas, with error feedback.
 
-Replica i has its own M_i, the gradient plus the error-feedback residual R_i. U is the orthonormalized mean of the
-replicas' ``P_i = M_i^T V``, for the previous step's rank-r basis V, and ``W_i = M_i U``. ``keep`` and ``clear`` are the
-scalar coefficients of error feedback (see :mod:`simdist.optimizers.low_rank.power_iteration`).
+Replica i approximates M_i, its gradient plus its error-feedback residual R_i, as ``W U^T``. This takes two averages:
 
-- A compression error in P only tilts the subspace: all replicas get the same U, and what it misses stays in R_i.
-- A compression error in W would be lost. Replica i therefore subtracts its own decoded contribution S_i, ``R_i <- keep
-  M_i - clear S_i U^T``, where the S_i average to the decoded W. With ``keep = 1``, the mean residual then equals the
-  sum of all gradients minus ``clear`` times the sum of all decoded ``W U^T``, for any codec.
+- ``P_i = M_i^T V`` is averaged and orthonormalized to give U; V is the previous step's rank-r basis. Compression error
+  here needs no correction: all replicas get the same U, and whatever U misses stays in R_i.
+- ``W_i = M_i U`` is averaged to give W. Compression error here would be lost, so each replica subtracts only what it
+  really sent: ``R_i <- keep M_i - clear S_i U^T``. S_i is W_i after encoding and decoding, and W is the mean of the
+  S_i.
 
-A separate residual for W would count the error twice. Subtracting the decoded mean of W, as under ``wire.factors``,
-would let the replicas' residuals drift apart, so that the compression error grows throughout training.
+``keep`` and ``clear`` are scalars (see :mod:`simdist.optimizers.low_rank.power_iteration`). With ``keep = 1``, no codec
+loses anything: the mean residual is the sum of all gradients minus ``clear`` times the sum of all ``W U^T``.
 
-Of the F shards of an m x n matrix, the one that orthonormalizes P sends its ``n r`` elements, or each shard sends
-``ceil(n r / F)`` if the matrices do not divide evenly. Each shard also sends its ``ceil(m / F) r`` elements of W.
+A separate residual for W would count the error twice. Subtracting W in place of S_i would let the residuals drift apart
+and the compression error grow throughout training. That happens if the setting ``wire.factors`` does the compression.
+
+For an m x n matrix, each of F FSDP ranks sends ``ceil(m / F) r`` elements of W, and one of them sends all ``n r`` of P.
+If the number of same-shape matrices is not a multiple of F, each rank sends ``ceil(n r / F)`` elements of P instead.
 """
 
 from __future__ import annotations
@@ -42,11 +44,11 @@ class FactorExchangeSettings(Settings):
 
     Attributes:
         factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of each matrix is encoded as
-            one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null uses
-            ``wire.factors``, which always applies between shards.
-        factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later. This
-            needs no additional state. With a ``factor_codec``, the low-rank part that each replica removes from its
-            residual is always built from its own factor W, not from the replicas' mean, whatever ``cleared`` says.
+            one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null uses the
+            encoding set by ``wire.factors``. Traffic within an FSDP group uses ``wire.factors`` in either case.
+        factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's error-feedback residual, to be
+            sent later. This needs no additional state. With a ``factor_codec``, each replica always subtracts its own
+            low-rank approximation from its residual, even if the setting ``cleared`` asks for the replicas' mean.
     """
 
     factor_codec: CodecName | None = None
@@ -78,9 +80,11 @@ class FactorExchangeSettings(Settings):
         """Average a low-rank factor over the replicas (``channel.axis``). Override this to send it in your own way.
 
         Args:
-            part: ``P`` for the factor that is orthonormalized to U, or ``W`` for the momentum times U.
-            factor: this replica's value, ``[..., matrices, rows, rank]``. W is sharded by rows. P is sharded by
-                matrices if their number is a multiple of the number of shards, and otherwise by rows.
+            stack: the names and shape of the weight matrices that are updated as one batch.
+            part: which factor this is. Dion approximates the momentum M as ``W U^T``. It first averages ``P``, which it
+                orthonormalizes to get U, and then ``W``, which is ``M U``.
+            factor: this replica's value, ``[..., matrices, rows, rank]``. Each FSDP rank has some rows of every matrix,
+                except that it has whole matrices of P if they divide evenly among the ranks.
 
         Returns: The mean, bitwise equal on all replicas, and this replica's contribution to it after any lossy
         encoding. For W, the difference between ``factor`` and that contribution stays in the error-feedback residual.

@@ -1,13 +1,14 @@
-"""Computation of the left factor U of a Dion update: P, the momentum times a basis, is summed and orthonormalized.
+"""Computes the orthonormal factor U of a Dion update: ``P = momentum^T @ basis``, summed over FSDP ranks, then a QR.
 
 Householder QR and microsoft/dion's two Cholesky methods give the same columns up to signs, which cancel in the update.
 
-Each matrix has an *owner*, the worker that orthonormalizes its P. Replicas that exchange factors send each P once and
-send no padding matrices, even if the number of matrices is not a multiple of the number of owners. In that case:
+The matrices are divided among the ranks, and the rank that orthonormalizes a matrix's P is its *owner*. All-zero
+matrices pad the batch so that all owners have equally many. Replicas that average P instead of the gradient send each P
+once, and avoid sending that padding as follows:
 
 - With sharding, each shard averages one slice of every P, and an all-to-all over shards moves the slices to the owners.
-- Without sharding, the replicas all-reduce the leftover matrices, and every replica orthonormalizes all of those. With
-  ``mesh.one_hop``, two replicas treat all matrices in this way, which saves the all-gather of U.
+- Without sharding, the remainder (2 of 10 matrices, with 4 replicas) is all-reduced, and every replica orthonormalizes
+  it. Two replicas that swap whole tensors (``mesh.one_hop``) do so for all matrices, which saves the all-gather of U.
 """
 
 from __future__ import annotations
@@ -122,9 +123,9 @@ async def compute_left_factor(
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return a copy of ``worker`` that tells the timing model how many ranks share the QRs of the batch ``stack``.
+    """Return a copy of ``worker`` that tags the compute it logs with the number of ranks that work in parallel.
 
-    Each rank factorizes ``owned`` of its matrices, in parallel with the other ranks.
+    Each rank orthonormalizes ``owned`` of the matrices in ``stack``. The tag affects only simulated time.
     """
     if (scope := worker.scope) is None:
         return worker
@@ -133,9 +134,9 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """This rank's term of Dion's batched matmul ``m^T @ basis``, which is summed over ranks, to be computed later.
+    """Holds the operands of this rank's batched matmul ``m^T @ basis``, so that it can run only when needed.
 
-    ``m`` is this rank's rows of the momentum matrices. Those after the first ``filled`` are zero padding.
+    ``m`` has this rank's rows of Dion's momentum matrices. The first ``filled`` matrices are real; the others are zero.
     """
 
     worker: Worker
@@ -147,7 +148,10 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return ``arrange`` of this matmul's result as a collective's input, evaluated lazily to save memory."""
+        """Return a placeholder for ``arrange(m^T @ basis)`` to pass to a collective; ``arrange`` slices or reshapes.
+
+        To save memory, the simulator may put off the matmul until the collective runs.
+        """
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -155,10 +159,10 @@ class _PartialProduct(NamedTuple):
 async def _reduce_to_shards(
     stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
 ) -> Tensor:
-    """Reduce-scatter the ranks' partial products ``term`` over FSDP shards; return this rank's share of the matrices.
+    """Sum each rank's ``momentum^T @ basis`` (``term``) over the FSDP group; return this rank's share of the matrices.
 
-    With ``compressed``, replicas have different gradients, so the sums are also averaged over replicas. ``exchange``,
-    if given, does that averaging with a lossy encoding.
+    ``compressed`` means that replicas skipped the gradient all-reduce and average these smaller sums instead. That
+    average uses a lossy encoding if ``exchange`` is given.
     """
     mesh = term.worker.mesh
 
@@ -193,7 +197,8 @@ async def _average_among_replicas(
 ) -> Tensor:
     """Average the first ``count`` results of the batched matmul ``term`` over DDP replicas; orthonormalize each mean.
 
-    Each replica calls ``orthonormalize_owned`` on its share and on the last ``count % replicas``, and gets all results.
+    The replicas divide the matrices evenly, call ``orthonormalize_owned`` on their own, and all-gather the results.
+    Leftover matrices (2 of 10, with 4 replicas) are all-reduced, and every replica orthonormalizes them redundantly.
     """
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size

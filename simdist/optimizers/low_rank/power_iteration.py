@@ -2,7 +2,8 @@
 
 The step numbers match the walkthrough in :mod:`simdist.optimizers.orth_dion`, which also lists the collectives. For a
 stack of c matrices of shape m x n at rank r, each worker holds ``rows`` rows of the weights X, the gradient G, the
-error-feedback residual R and the warm-start basis V. ``keep`` and ``clear`` are the error-feedback coefficients:
+error-feedback residual R and the warm-start basis V. ``scale`` is a learning rate multiplier, such as sqrt(m / n). The
+scalars ``keep`` and ``clear`` set how much of M stays in the residual, and how much of its approximation is removed:
 
     1. M = G + R                         [c, rows, n]
     2. P = M^T V, summed over shards     [c, n, r]
@@ -17,19 +18,18 @@ The iteration runs on M^T, so that the dimension that FSDP shards (dim 0) is the
 on every mesh lets all meshes match one reference implementation. Published unsharded implementations may orthonormalize
 the other side, which ``left_side`` selects. The step then runs on the transposed matrices, and P has m rows.
 
-The owners are the shards, or the replicas if there is no sharding. The bytes sent per worker and matrix, with F shards,
-N replicas, b bytes per factor element and ring(k) = (k-1)/k, are:
+A matrix's owner is one of the FSDP ranks, or one of the replicas if there is no sharding. With F shards, N replicas, b
+bytes per factor element and ring(k) = (k-1)/k, each worker sends these bytes per matrix:
 
-- Shards: reduce-scatter P and all-gather U, ``2 ring(F) n r b``, plus the right factor's communication.
-- Replicas that exchange factors: average the owned P and the local W, ``2 ring(N) (n/F + m/F) r b``, instead of the
-  gradient. Without sharding, P is reduce-scattered and U all-gathered, for the same total. This holds for any number
-  of matrices (see :mod:`~simdist.optimizers.low_rank.left_factor`).
-- Unsharded replicas that exchange gradients: each replica takes its share of P locally, and U is all-gathered,
-  ``ring(N) n r b``. Replace n with the length of U's side; for Dion that is max(m, n).
+- Within an FSDP group: ``2 ring(F) n r b`` to reduce-scatter P and all-gather U, plus the bytes of step 5.
+- Between replicas that average P and W instead of the gradient: ``2 ring(N) (n/F + m/F) r b``. This also holds without
+  sharding, and for any number of matrices (see :mod:`~simdist.optimizers.low_rank.left_factor`).
+- Between unsharded replicas that all-reduce the gradient: another ``ring(N) n r b`` to all-gather U. If the step runs
+  on the transposes, n becomes m. Dion transposes so that it is max(m, n).
 
-Replicas that exchange factors each keep their own residual. The mean of the residuals is exact, but their deviations
-from it never decay unless the option ``average_buffers_every`` or ``cleared`` is set. ``right_factor="exact_svd"``
-decomposes M directly: it has no P, and its replicas exchange gradients. See
+Replicas that exchange factors each keep their own residual. The residuals' mean is exact, but their deviations from it
+decay only if they are all-reduced (``average_buffers_every``) or step 7 uses each replica's own W (``cleared: own``).
+``right_factor="exact_svd"`` decomposes M directly: it has no P, and its replicas exchange gradients. See
 :mod:`~simdist.optimizers.low_rank.factor_exchange` for factors that are sent with a codec.
 """
 
@@ -104,10 +104,13 @@ class PendingDescent(NamedTuple):
 
     Attributes:
         scale: multiplier of the learning rate.
-        accumulated: the gradient plus the old error-feedback residual, ``[matrices, rows, n]``; becomes the new one.
+        accumulated: the gradient plus the old error-feedback residual, ``[matrices, rows, n]``. :meth:`finish`
+            overwrites it with the new residual.
         u: the orthonormal left factor U, ``[matrices, n, r]``.
         cleared: the factor whose product with ``U^T`` is subtracted from the residual, ``[matrices, rows, r]``.
-        recompute: recomputes the right ``factor`` if a branch was guessed to avoid a device sync; else None.
+        recompute: computes ``factor`` again. To avoid a device sync, its QR may have assumed a well-conditioned input;
+            call this if that was wrong. None if no assumption was allowed.
+        factor: the normalized right factor; the weights move along ``factor.update @ u^T``.
     """
 
     rule: Rule
@@ -138,9 +141,12 @@ class PendingDescent(NamedTuple):
 class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
-    Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with an orthonormal left factor
-    U. Subclasses implement :meth:`plan` and :meth:`start`, and can add state in :meth:`first_state`. Hooks see the
-    matrices in the orientation of the step, which may be transposed (``stack.turned``).
+    Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with orthonormal U. If these
+    factors are smaller than the gradient, data-parallel replicas exchange them instead of the gradient.
+
+    Subclasses implement :meth:`plan`, which chooses the normalization of W and the error-feedback coefficients, and
+    :meth:`start`, which returns the power iteration's first basis. They can add state in :meth:`first_state`. If
+    ``left_side`` transposes the matrices, hooks get the transposes, and ``stack.turned`` is True.
 
     An adaptive-rank optimizer overrides :meth:`feed_back` (the residual update) or :meth:`adapt` (the state after the
     step). The rank of a step is the number of columns of ``state.basis``, so resizing the basis is enough to change it.
@@ -162,9 +168,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             dtype, but are timed as bfloat16, as in microsoft/dion.
         average_buffers_every: if replicas exchange factors, the number of steps between averages of their residuals (a
             full-size all-reduce, logged as part ``buffer`` in the ledger). 0 means never, as published.
-        cleared: which W U^T replicas subtract from their residuals when they exchange factors. ``average`` uses the
-            averaged W, as published, and lets the residuals drift apart. ``own`` uses each replica's W, which gives the
-            same mean with bounded drift.
+        cleared: how a replica that exchanges factors updates its residual. ``average`` subtracts the replicas' mean
+            low-rank approximation, as published, and lets the residuals drift apart. ``own`` subtracts the replica's
+            own approximation, which gives the same mean residual with bounded drift.
     """
 
     #: Whether hooks need the step's gradient. Otherwise it is freed early, since per-replica gradients are large.
@@ -388,10 +394,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
-        """Return the matrix W for which error feedback subtracts ``W @ u^T`` from ``accumulated``, the momentum.
+        """Return the factor for the error-feedback update, which subtracts ``factor @ u^T`` from ``accumulated``.
 
-        W is ``sent``, this replica's factor after lossy compression, if given. Otherwise it is the replicas' mean
-        factor ``w`` under the setting ``cleared: average``, and this replica's ``accumulated @ u`` under ``own``.
+        - If given, it is ``sent``, this replica's factor after lossy compression.
+        - Otherwise, if ``self.cleared == "average"``, it is ``w``, the replicas' mean factor.
+        - Otherwise, it is this replica's exact factor, ``accumulated @ u``.
         """
         if sent is not None:
             return sent
@@ -479,9 +486,12 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
         """Approximate M (``accumulated``, the gradient plus error feedback) as ``W U^T`` by one power iteration.
 
-        Returns the orthonormal U, ``[..., matrices, n, r]``; ``W = M U``, ``[..., matrices, rows, r]``; this replica's
-        W for error feedback if factors are encoded, or else None; and the normalized W that the update uses. ``guess``,
-        if given, predicts data-dependent branches to avoid a device synchronization.
+        ``guess``, if given, predicts data-dependent branches to avoid a device synchronization. Returns, in order:
+
+        - The orthonormal U, ``[..., matrices, n, r]``.
+        - ``W = M U``, ``[..., matrices, rows, r]``, averaged over replicas.
+        - This replica's contribution to that average, if a codec or custom exchange sent it; otherwise None.
+        - The normalized W, which the weight update uses.
         """
         low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)

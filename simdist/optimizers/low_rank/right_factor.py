@@ -1,16 +1,16 @@
 """Methods that normalize or orthonormalize the right factor of a low-rank update (Dion family).
 
-Each method maps ``W = M U``, the momentum times the orthonormal left factor, to the factor Vbar of the update ``Vbar
-U^T``. W is m x r and sharded by rows. Each entry of :data:`RIGHT_FACTORS` holds an algorithm, its cost and the settings
-that it reads. To add one, extend that table and :data:`RightFactorName`.
+Dion approximates the transposed momentum as ``U W^T``, with an orthonormal left factor U. Each method here normalizes
+the right factor W, which is m x r and sharded by rows, to give Vbar. Each entry of :data:`RIGHT_FACTORS` holds an
+algorithm, its cost and the settings that it reads. To add one, extend that table and :data:`RightFactorName`.
 
-Bytes sent per worker and matrix in addition to the power iteration's own, with F shards and 4-byte statistics:
+Extra bytes sent per worker and matrix, with F shards, b bytes per element of W, and float32 norms and Gram matrices:
 
-- ``qr_pos``, ``polar``, ``interp``: one all-reduce of an r x r Gram matrix per pass, ``2 (F-1)/F 4 r^2``. With
-  ``orthonormalization: all_to_all``, W goes to one worker and back instead: ``2 (F-1)/F^2 m r`` factor elements;
-- ``block_qr``: the diagonal k x k blocks of the Gram matrix, ``2 (F-1)/F 4 ceil(r/k) k^2`` per pass;
+- ``qr_pos``, ``polar``, ``interp``: ``2 (F-1)/F 4 r^2`` to all-reduce ``W^T W`` in each Cholesky QR (two by default).
+  With ``orthonormalization: all_to_all``, W goes to one worker and back instead: ``2 (F-1)/F^2 m r b``;
+- ``block_qr``: the diagonal k x k blocks of ``W^T W``, ``2 (F-1)/F 4 ceil(r/k) k^2`` in each Cholesky QR;
 - ``colnorm``: an all-reduce of r squared column norms, ``2 (F-1)/F 4 r``;
-- ``qr_raw``, and ``block_qr`` with raw signs: an all-gather of W, ``(F-1) rows r`` factor elements;
+- QR without sign correction (``qr_raw``, or ``signs: raw``): an all-gather of W, ``(F-1) ceil(m/F) r b``;
 - ``exact_svd``: replaces both factors; see :mod:`simdist.optimizers.low_rank.exact_svd`.
 """
 
@@ -130,8 +130,9 @@ class RightFactorSettings(Settings):
 class FactorContext:
     """The arguments shared by all methods that normalize the right factor of a Dion update.
 
-    ``choice`` has the method's settings, and ``place`` the shape and sharding of the matrices. ``guess``, if not None,
-    predicts a branch on a tensor's value, to avoid a device synchronization where a wrong guess is harmless.
+    ``choice`` has the method's settings, and ``place`` the shape and sharding of the matrices. The optional function
+    ``guess(condition, usual_value)`` replaces ``bool(condition)`` in checks such as "is this matrix ill-conditioned?",
+    to avoid a device synchronization. Methods use it only where a wrong guess is harmless.
     """
 
     choice: RightFactorSettings
@@ -180,11 +181,15 @@ def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | Non
 
 
 async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Normalize the row-sharded right factor ``w`` by a QR with positive diag(R): to Q, or toward its polar factor.
+    """Normalize the row-sharded factor ``w`` of a Dion update, using a QR with positive diag(R).
+
+    The ``right_factor`` setting selects the result: Q (``qr_pos``), the polar factor (``polar``), or a blend of that
+    and column normalization (``interp``). Columns that are linearly dependent or rounding noise are zeroed; the next
+    power iteration takes them from the old basis ``v``.
 
     The signs matter because the update's inner product with the momentum is trace(R): with Householder's arbitrary
-    signs, half of the columns would be ascent directions. The Gram matrices are bitwise identical on all workers, and
-    so are R and the singular vectors computed from it. A dropped column keeps its vector of the previous basis ``v``.
+    signs, half of the columns would be ascent directions. An all-reduced ``w^T w`` is bitwise identical on all workers,
+    and so are R and the singular vectors computed from it.
     """
     core = _get_r_transform(context)
 
@@ -245,7 +250,8 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Orthonormalize each block of consecutive columns of ``w`` separately; a narrower last block is zero-padded.
 
-    The result is also the next power iteration's basis; dropped (dependent) columns keep those of the old basis ``v``.
+    Returns the result twice: as the update's factor and as the next power iteration's basis. A linearly dependent
+    column is zero in the factor, and is copied from the old basis ``v`` in the new basis.
     """
     choice = context.choice
     low_rank = w.shape[-1]

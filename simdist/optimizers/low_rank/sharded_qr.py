@@ -91,10 +91,10 @@ async def gram_qr(
 ) -> ShardedQR:
     """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by 1 or 2 ``passes`` of Cholesky QR.
 
-    With ``passes="auto"``, the first pass's all-reduced Gram matrices decide for the whole batch. If columns are
-    dependent within those matrices' rounding error, W is all-gathered and factorized whole (logged as ``W``). Otherwise
-    a second pass (logged as ``gram again``) runs if the first may miss :data:`ORTHOGONALITY_TOLERANCE`. The bytes sent
-    then depend on the data, and execution engines, which round differently, can decide borderline cases differently.
+    ``passes="auto"`` chooses one algorithm for the whole batch after all-reducing ``W^T W``. If any ``W^T W`` is
+    numerically singular, W is all-gathered and factorized whole (logged as ``W``). Otherwise a second pass (logged as
+    ``gram again``) runs if the first may miss :data:`ORTHOGONALITY_TOLERANCE`. The bytes sent then depend on the data,
+    and execution engines, which round differently, can decide borderline cases differently.
 
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
     separately. ``layout`` has the unsharded shape and the FSDP group. ``decide(condition, default)`` converts each
