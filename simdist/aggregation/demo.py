@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, ClassVar, Literal, NamedTuple
 
+import torch
 from torch import Tensor
 
 from simdist.aggregation.blocks import BlockPartition
@@ -12,7 +15,6 @@ from simdist.aggregation.compression import PLAIN_SIGN_SGD, Compression, Reducti
 from simdist.codecs.config import get_cached_codec
 from simdist.compute_types import to_matmul_dtype
 from simdist.exchange import average, gathered, senders_mean
-from simdist.linalg.dct import dct, idct
 from simdist.settings import Fraction, PositiveInt
 
 
@@ -100,3 +102,29 @@ class DeMo(Compression):
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"delta": state.delta.flatten(-link.dims)}
+
+
+@lru_cache(maxsize=16)
+def _basis(size: int) -> Tensor:
+    """Return the matrix of the orthonormal discrete cosine transform (DCT-II)."""
+    k = torch.arange(size, dtype=torch.float64)
+    basis = torch.cos(math.pi / size * (k + 0.5) * k[:, None]) * math.sqrt(2 / size)
+    basis[0] /= math.sqrt(2)
+    return basis
+
+
+def dct(x: Tensor, dims: int) -> Tensor:
+    """Transform the last ``dims`` (1 or 2) dimensions of ``x`` to coefficients of the same shape.
+
+    >>> x = torch.arange(12, dtype=torch.float64).reshape(3, 4)
+    >>> bool(torch.allclose(idct(dct(x, 2), 2), x))
+    True
+    """
+    y = x @ _basis(x.shape[-1]).to(x).mT
+    return _basis(x.shape[-2]).to(x) @ y if dims == 2 else y
+
+
+def idct(x: Tensor, dims: int) -> Tensor:
+    """Invert :func:`dct`."""
+    y = x @ _basis(x.shape[-1]).to(x)
+    return _basis(x.shape[-2]).to(x).mT @ y if dims == 2 else y

@@ -6,7 +6,7 @@ import pytest
 import scipy.fft
 import torch
 
-from simdist.linalg.dct import dct, idct
+from simdist.aggregation.demo import dct, idct
 
 
 @pytest.mark.parametrize(("shape", "dims"), [((5,), 1), ((3, 8), 1), ((4, 4), 2), ((2, 3, 5), 2), ((2, 1, 1, 7), 2)])
