@@ -10,6 +10,8 @@ import math
 import torch
 from torch import Tensor
 
+from simdist.linalg.upcast import upcast_to_float32
+
 
 def sketch_rows(columns: int) -> int:
     """Return the rows of the random sketch in randomized Cholesky QR: at least 1.25 times ``columns``.
@@ -29,7 +31,7 @@ def sketched_qr(p: Tensor, sketch: Tensor) -> tuple[Tensor, Tensor]:
     in at least float32. Column signs follow those of R1 and are random. ``sketch`` is S, ``[k, n]``, with entries of
     variance 1/k.
     """
-    q = p.to(torch.promote_types(p.dtype, torch.float32))
+    q = upcast_to_float32(p)
     r1 = torch.linalg.qr(sketch.to(q) @ q, mode="r").R
     diagonal, columns = r1.diagonal(dim1=-2, dim2=-1).abs(), torch.linalg.vector_norm(r1, dim=-2)
     # For a column that depends on earlier ones, the solve would amplify rounding error to unit norm.
@@ -45,7 +47,7 @@ def cholesky_q(p: Tensor) -> tuple[Tensor, Tensor]:
     The orthogonality error grows with the squared condition number of P. A pivot within the Gram matrix's rounding
     error counts as a failure even if it is positive. The computation runs in at least float32.
     """
-    q = p.to(torch.promote_types(p.dtype, torch.float32))
+    q = upcast_to_float32(p)
     gram = q.mT @ q
     lower, failed = torch.linalg.cholesky_ex(gram)
     tolerance = 10 * gram.shape[-1] * torch.finfo(q.dtype).eps * gram.diagonal(dim1=-2, dim2=-1)
