@@ -58,7 +58,8 @@ class WorkerRoles:
         self.has_messages = any(isinstance(op, SendOp) for wave in log.waves for op in wave)
         self._numbers: dict[Hashable, int] = {}
         self._partners = list(map(_list_own_partners, log.waves))
-        self._patterns = np.array([self._number(_remove_partners(wave)) for wave in log.waves], dtype=np.int64)
+        patterns = [self._number(tuple(map(_remove_partner, wave))) for wave in log.waves]
+        self._patterns = np.array(patterns, dtype=np.int64)
         described = [self._describe_program(worker) for worker in range(len(log.wave_indices))]
         first: dict[Hashable, int] = {}
         self.programs = [first.setdefault(program, worker) for worker, (program, _) in enumerate(described)]
@@ -104,10 +105,6 @@ def _find_own_partner(op: Op) -> _Partner | None:
     if isinstance(op, CollectiveOp) and parse_axis(op.axis)[1] is not None:
         return op.axis
     return None
-
-
-def _remove_partners(wave: WaveOps) -> WaveOps:
-    return tuple(map(_remove_partner, wave))
 
 
 def _remove_partner(op: Op) -> Op:
