@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from functools import lru_cache
-from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
@@ -16,9 +15,9 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.files.csv_reader import CsvTable, Row, parse_csv_table, read_table_text
-from simdist.files.iperf3_reader import is_iperf3_output, parse_iperf3
+from simdist.files.iperf3_reader import is_iperf3_output
 from simdist.network.array_types import Floats
-from simdist.network.traces import mahimahi
+from simdist.network.traces import iperf3, mahimahi
 from simdist.network.traces.columns import (
     TraceColumn,
     explain_heading,
@@ -88,7 +87,7 @@ def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
     """Parse a bandwidth trace; cached because validating, running and re-simulating each rebuild the network."""
     if trace.format == "iperf3" or (trace.format == "auto" and is_iperf3_output(text[:_HEAD_CHARACTERS])):
         _check_settings(trace, "iperf3")
-        starts, goodputs, notes = parse_intervals(text, trace.path, trace.period)
+        starts, goodputs, notes = iperf3.parse_intervals(text, trace.path, trace.period)
         return ParsedTrace([LinkSeries("*", True, 0.0, starts, goodputs)], trace.period, notes)
     times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
     if times is None:
@@ -103,34 +102,6 @@ def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
         times, trace.path, mahimahi.DEFAULT_BIN_SECONDS if trace.bin is None else trace.bin
     )
     return ParsedTrace([LinkSeries("*", True, 0.0, rates.times, rates.rates)], rates.period)
-
-
-def parse_intervals(text: str, path: str, period: float | None) -> tuple[list[float], list[float], tuple[str, ...]]:
-    """Return the start times (s) and goodputs (bit/s) of the first iperf3 test's intervals, and notes on omissions.
-
-    Raises:
-        InputError: if the test failed or has no intervals, outlasts ``period``, or ends at zero without a period.
-    """
-    (first, *others), notes = parse_iperf3(text, path)
-    if not first.intervals:
-        raise InputError(f"got {path}, an iperf3 test without intervals; expected a test with -i above 0")
-    # Add up the durations, because the clock restarts after omitted intervals.
-    times = [0.0, *accumulate(one.end - one.start for one in first.intervals[:-1])]
-    rates = [float(one.rate) for one in first.intervals]
-    if period is not None and times[-1] >= period:
-        raise InputError(
-            f"{path}: got an interval at {times[-1]:g} seconds; expected less than network.trace.period {period:g}"
-        )
-    if rates[-1] == 0 and (period is None or not any(rates)):
-        raise InputError(
-            f"{path}: got a last interval without traffic, which leaves the links down permanently; expected "
-            "network.trace.period, to repeat the test"
-        )
-    if others:
-        notes.append(
-            f"{path}: only the first of {len(others) + 1} transfers is used ({first.source} to {first.target})"
-        )
-    return times, rates, tuple(notes)
 
 
 def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) -> ParsedTrace:
