@@ -1302,7 +1302,6 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "files_at": "list_files",
         "mixing": "shuffle_key",
     },
-    "simdist.workloads.data.idx": {"SIDE": "IMAGE_SIZE"},
     "simdist.workloads.data.python_sources": {"stdlib": "read_stdlib_sources", "torch_sources": "read_torch_sources"},
     "simdist.workloads.data.raw_tokens": {
         "RAW": "RAW_FORMATS",
@@ -1341,6 +1340,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "tables": "make_position_tables",
         "written_out": "make_unfused_attention",
     },
+    "simdist.workloads.digits": {"SIDE": "IMAGE_SIZE"},
     "simdist.workloads.flops.attention": {
         "AGAIN": "RECOMPUTE_FORMULAS",
         "ATTENTION": "ATTENTION_FORMULAS",
