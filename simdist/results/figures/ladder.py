@@ -8,6 +8,7 @@ from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import format_setting, quote_label
@@ -56,7 +57,10 @@ def plot_multipliers(multipliers: RungMultipliers, styles: dict[str, LineStyle],
             _draw_method(axes, [multipliers[rung].get(label) for rung in rungs], offset, style)
         _label_rungs(axes, key, rungs)
     panels[0].set_yscale("log")
-    set_log_ticks(panels[0].yaxis, *panels[0].get_ylim(), lambda value: f"{value:g}×")
+    low, high = panels[0].get_ylim()
+    set_log_ticks(panels[0].yaxis, low, high, lambda value: f"{value:g}×")
+    if high < 3 * low:  # differences of a tenth matter, and ticks at 1 and 2 would not show them
+        panels[0].yaxis.set_major_locator(MaxNLocator(10, steps=[1, 2, 5, 10]))
     panels[0].set_ylabel(wrap_label(f"Tokens needed, relative to {quote_label(baseline)}", 40))
     add_line_legend(figure, styles)
     return figure

@@ -11,7 +11,8 @@ from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
 from simdist.results.compare.rungs import SIZE, Rung, list_series
-from simdist.results.figures.ladder import draw_ladder
+from simdist.results.figures.ladder import draw_ladder, plot_multipliers
+from simdist.results.figures.style import line_styles
 from simdist.results.reporting.html_report import build_report_data, write_report
 from simdist.studies.comparison import build_comparison
 from tests.runs.resumed_runs import keep_figures
@@ -66,6 +67,15 @@ def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
     [axes] = draw_ladder(comparison).figure.axes
     assert [row["token multiplier"] for row in rows] in [[*line.get_ydata()] for line in axes.lines]
     assert [tick.get_text().split()[0] for tick in axes.get_xticklabels()] == ["64", "256", "1,024"]
+
+
+@pytest.mark.parametrize(("multiplier", "ticks"), [(1.5, [1, 1.1, 1.2, 1.3, 1.4, 1.5]), (5, [1, 2, 3, 5])])
+def test_the_ticks_of_the_figure_suit_the_range_of_the_multipliers(multiplier, ticks):
+    multipliers = {"AdamW": TokenMultiplier(1.0, is_baseline=True), "Dion": TokenMultiplier(multiplier)}
+    rungs = [Rung(str(size), str(size), {SIZE: size}, (), None) for size in (64, 256)]
+    [axes] = plot_multipliers(dict.fromkeys(rungs, multipliers), line_styles([*multipliers]), "AdamW").axes
+    low, high = axes.get_ylim()
+    assert [tick for tick in axes.get_yticks() if low <= tick <= high] == pytest.approx(ticks)
 
 
 @pytest.mark.parametrize(
