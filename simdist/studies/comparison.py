@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,50 +58,36 @@ def build_comparison(
         given: the keys of that request. Like those of ``retime`` and ``by``, they are not changed for equal conditions.
         explained: whether to find the bottlenecks, and test the conclusion under other assumptions.
     """
-    with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
-        options: dict[str, Any] = {"retime": retime, "requested": requested, "given": given, "explained": explained}
-        return compare_by_rung(
-            paths, by, partial(_compare_race, target=target, by=by, trusted=bool(trusted), **options)
-        )
-
-
-def _compare_race(
-    runs: Sequence[Run],
-    paths: Sequence[Path],
-    *,
-    target: float | str | None,
-    by: Sequence[str] | None,
-    trusted: bool,
-    retime: Mapping[str, list[Any]],
-    requested: Sequence[Path],
-    given: Collection[str],
-    explained: bool,
-) -> Comparison:
-    """Compare ``runs``, which lie below ``paths``, in one race. The arguments are those of :func:`build_comparison`."""
-    simulator = RunSimulator()
     kept = {*given, *retime, *(by or ())}
 
-    def compare_retimings(folders: Sequence[Path]) -> Comparison:
-        comparison = compare_alike(runs, target, by, folders, simulator, kept)
-        return refine_crossovers(_add_one_site(comparison, simulator, trusted), simulator)
+    def compare_race(runs: Sequence[Run], roots: Sequence[Path]) -> Comparison:
+        """Compare ``runs``, which lie below ``roots``, in one race."""
+        simulator = RunSimulator()
 
-    first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
-    comparison = add_folder_context(compare_retimings(first), paths)
-    if not explained:
-        return comparison
-    if count_choices(comparison) < 2:
-        return add_bottlenecks(comparison)
-    tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
-    asked = [_describe_requested(comparison, other) for other in tested]
-    if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
-        obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
-        asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
-    usual = [
-        one
-        for one in list_alternatives(comparison, kept)
-        if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
-    ]
-    return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+        def compare_retimings(folders: Sequence[Path]) -> Comparison:
+            comparison = compare_alike(runs, target, by, folders, simulator, kept)
+            return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
+
+        first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
+        comparison = add_folder_context(compare_retimings(first), roots)
+        if not explained:
+            return comparison
+        if count_choices(comparison) < 2:
+            return add_bottlenecks(comparison)
+        tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
+        asked = [_describe_requested(comparison, other) for other in tested]
+        if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
+            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+        usual = [
+            one
+            for one in list_alternatives(comparison, kept)
+            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+        ]
+        return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+
+    with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
+        return compare_by_rung(paths, by, compare_race)
 
 
 def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:

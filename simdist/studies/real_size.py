@@ -98,10 +98,8 @@ def compare_at_size(
                 vary_scenario(cluster, changes)
     with guard():
         comparison = compare_plans(cluster, methods, multipliers, given, tokens)
-    settings = {label: select_method_settings(run.scenario) for label, run in runs.items()}
-    others = [
-        key for key in _list_differing(*settings.values()) if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)
-    ]
+    differing = _list_differing(*(select_method_settings(run.scenario) for run in runs.values()))
+    others = [key for key in differing if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)]
     notes = [f"The study's methods differ in {join_words(others, limit=4)}, which their plans do not."] * bool(others)
     return _add_study(comparison, study, {label: label for label in runs}, cluster, notes)
 

@@ -57,12 +57,10 @@ def continue_tuning(study: StudySettings, folder: Path, previous: Path | None) -
     for record in read_tunings([previous]) if previous else ():
         start |= {label: tuned.chosen for label, tuned in record.data.methods.items()}
     if (folder / STUDY_FILE).is_file():
-        stored = read_yaml(folder / STUDY_FILE)
+        stored = read_yaml(folder / STUDY_FILE).get("tuning") or {}
         begun = [label for record in read_tunings([folder]) for label in record.data.methods]
         start = {label: values for label, values in start.items() if label not in begun}
-        start |= {
-            label: values for label, values in (stored.get("tuning") or {}).get("start", {}).items() if label in begun
-        }
+        start |= {label: values for label, values in stored.get("start", {}).items() if label in begun}
     grids = {label: study.tuning.grids(label) for label in study.methods if label in start}
     start = {label: {key: start[label][key] for key in grids[label] if key in start[label]} for label in grids}
     return study.model_copy(update={"tuning": study.tuning.model_copy(update={"start": start})})
