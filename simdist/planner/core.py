@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import accumulate
 from typing import Any
 
@@ -82,12 +82,12 @@ class Startup:
         )
 
 
-def simulate_startup(parts: Sequence[tuple[RecordedSteps, int]], replay: Callable[[RecordedSteps], Replay]) -> Startup:
+def _simulate_startup(parts: Sequence[tuple[RecordedSteps, int]], scenario: Scenario, cache: SimulatorCache) -> Startup:
     """Return the cost of a start-up, given its consecutive parts and how often each occurs."""
     seconds: list[float] = []
     sent = 0
     for recording, repeats in parts:
-        replayed = replay(recording)
+        replayed = cache.replay(recording, scenario)
         seconds += np.diff(replayed.columns["simulated_seconds"], prepend=0.0).tolist() * repeats
         sent += sum(replayed.list_sent()) * repeats
     return Startup(tuple(accumulate(seconds)), sent)
@@ -372,9 +372,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
         held=held,
         unfused_loss_bytes=unfused,
-        startup=Deferred(lambda: simulate_startup(startup, partial(simulators.replay, scenario=scenario)))
-        if startup
-        else None,
+        startup=Deferred(lambda: _simulate_startup(startup, scenario, simulators)) if startup else None,
     )
     graphs = simulators.get_shared(scenario).graphs
     return replace_lazily(

@@ -36,8 +36,10 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
     def simulate(slowness: float) -> float:
         return retime_step(plan, scale_slow_links(plan.scenario, 1 / slowness), shared)
 
+    own, _ = find_slow_link(plan.scenario)
+    # Each point is the factor by which the links are slowed, and the step time, slowest first.
     # Step time is convex in 1 / bandwidth, so the secant method approaches the crossover from the slow side.
-    points = [(slowness, seconds) for slowness, seconds in _list_curve_points(method) if seconds > target]
+    points = [(own / rate, seconds) for rate, seconds in list_step_seconds(method).items() if seconds > target]
     if len(points) < 2:
         points = [(_MAX_FACTOR, simulate(_MAX_FACTOR)), (_MAX_FACTOR / 2, simulate(_MAX_FACTOR / 2))]
     for _ in range(_MAX_SIMULATIONS):
@@ -48,7 +50,10 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
         if guess < 1 / _MAX_FACTOR:
             return None
         if abs(guess / slowness - 1) < _TOLERANCE:
-            return _describe(ranking, method.candidate.label, guess)
+            slowest, _ = find_slowest_rate(ranking.scenario)
+            low, high = find_compute_range(ranking.scenario.compute).crossover
+            bandwidth = slowest / guess
+            return Crossover(method.candidate.label, bandwidth, (low * bandwidth, high * bandwidth))
         points.append((guess, simulate(guess)))
     return None
 
@@ -69,17 +74,3 @@ def list_step_seconds(method: RankedMethod) -> dict[float, float]:
     """Return a method's step time at the ascending bandwidths of its curve."""
     useful = method.plan.utilisation * method.plan.step_seconds
     return {rate: useful / utilization for rate, utilization in sorted(method.curve.items()) if utilization}
-
-
-def _list_curve_points(method: RankedMethod) -> list[tuple[float, float]]:
-    """Return the factor by which the links are slowed, and the step time, along a method's curve, slowest first."""
-    own, _ = find_slow_link(method.plan.scenario)
-    return [(own / rate, seconds) for rate, seconds in list_step_seconds(method).items()]
-
-
-def _describe(ranking: Ranking, label: str, slowness: float) -> Crossover:
-    scenario = ranking.scenario
-    rate, _ = find_slowest_rate(scenario)
-    low, high = find_compute_range(scenario.compute).crossover
-    bandwidth = rate / slowness
-    return Crossover(label, bandwidth, (low * bandwidth, high * bandwidth))

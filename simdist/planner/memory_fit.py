@@ -122,6 +122,7 @@ def plan_in_memory(
 def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache, max_slowdown: float) -> MemoryFit:
     scenario = probe.scenario
     savings = list_savings(scenario)
+    axes = ["shards", "stages"] if scenario.workers <= MAX_PIPELINE_WORKERS else ["shards"]
     rejections = Rejections()
     found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
     with warnings.catch_warnings():
@@ -130,22 +131,18 @@ def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache, max_slowdown
             saving = _change_savings(probe, settings, simulators)
             found += _try_smaller_layouts(scenario, settings, saving, simulators, rejections)
             within, across = _list_merge_factors(saving)
-            for axis in _list_merged_axes(scenario):
+            for axis in axes:
                 if not any(fit.plan for fit in found):
                     found += _merge_replicas(scenario, settings, axis, within, simulators, rejections)
             if any(fit.plan for fit in found):
                 break
         else:
             splits = []
-            for axis in _list_merged_axes(scenario):
+            for axis in axes:
                 splits += _merge_replicas(scenario, settings, axis, across, simulators, rejections)
             found += _drop_slow_splits(splits, scenario, max_slowdown, simulators, rejections)
         best = _drop_needless_savings(min(found, key=rank_fit), scenario, simulators)
     return best._replace(rejected=rejections.reasons)
-
-
-def _list_merged_axes(scenario: Scenario) -> list[str]:
-    return ["shards", "stages"] if scenario.workers <= MAX_PIPELINE_WORKERS else ["shards"]
 
 
 def _list_merge_factors(probe: MemoryProbe) -> tuple[list[int], list[int]]:

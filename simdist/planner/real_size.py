@@ -19,7 +19,7 @@ from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
-from simdist.planner.ranking import CURVE_FACTORS, plan_fastest_form, trace_step_seconds
+from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_slow_link
 from simdist.planner.setup_text import describe_devices, describe_network
 from simdist.planner.site_selection import plan_best_site
@@ -74,8 +74,8 @@ def compare_plans(
         if not estimate.memory.fits():
             left_out[label] = f"it needs {format_size(estimate.memory.reserved())} of memory per GPU"
             return
-        seconds = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario))
-        curve = {bandwidth * factor: seconds[factor] for factor in CURVE_FACTORS}
+        by_factor = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario))
+        curve = {bandwidth * factor: seconds for factor, seconds in by_factor.items()}
         if connections := estimate.scenario.network.parallel_connections:  # they may matter only on other links
             settings[CONNECTIONS_KEY] = connections
         sizes = estimate.bottleneck_bytes_per_step or 0.0, estimate.memory.reserved()
@@ -84,6 +84,7 @@ def compare_plans(
 
     for label, settings in methods.items():
         name = label
+        method = aliases.get(label, label)
         try:
             scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
             if scenario.schedule.timeless:  # the others allow no overlap, and the plan explains why it rejects them
@@ -94,8 +95,8 @@ def compare_plans(
             candidate, scenario, (estimate, fit) = plan_fastest_form(
                 candidate, override(scenario, candidate.settings), planner
             )
-            add_choice(label, aliases.get(label, label), estimate, {**candidate.settings, **fit.settings}, False)
-            if multipliers[aliases.get(label, label)].source != "given" and (fixed := list_fixed_settings(scenario)):
+            add_choice(label, method, estimate, {**candidate.settings, **fit.settings}, False)
+            if multipliers[method].source != "given" and (fixed := list_fixed_settings(scenario)):
                 fixed_settings[label] = fixed
             name = f"{label}, one site alone"
             if label in aliases or not has_slow_links or not is_exact(scenario):

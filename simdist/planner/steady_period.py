@@ -47,7 +47,7 @@ class _Trace(NamedTuple):
     estimates: StepEstimates
     sources: list[int]
     keys: list[Hashable]
-    is_sampled: bool = False
+    is_sampled: bool
 
 
 class SteadyPeriodPlanner:
