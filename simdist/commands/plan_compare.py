@@ -129,10 +129,10 @@ def compare_command(
         console = Console(highlight=False, markup=False, emoji=False)
         for line in baseline:
             print(line)
-        if _list_fitting(ranking):
+        fitting = _list_fitting(ranking)
+        if fitting:
             console.print(_build_table(ranking, tokens))
         print(*notes, sep="\n", flush=True)
-        fitting = _list_fitting(ranking)
         waits = start_latency_curves(fitting)
         if quick is not None and not has_unequal_sites(scenario):  # some of those sites may beat every row
             quick.store([(one.candidate.label, one.plan) for one in ranking.rivals])
@@ -414,15 +414,11 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
 
 
 def _name_row(method: RankedMethod, ranking: Ranking) -> str:
-    return _describe_method(method) + _describe_batch(method, ranking)
-
-
-def _describe_method(method: RankedMethod) -> str:
-    """Return the method's label with the rank or interval that was planned."""
+    """Return the method's label with the rank or interval that was planned, and its batch if that differs."""
     target, label = method.target, method.candidate.label
-    if target is None or target.key == "accumulate":
-        return label
-    return f"{label} ({_format_setting(target.key, target.planned)})"
+    if target is not None and target.key != "accumulate":
+        label += f" ({_format_setting(target.key, target.planned)})"
+    return label + _describe_batch(method, ranking)
 
 
 def _describe_target(method: RankedMethod) -> str:

@@ -7,7 +7,7 @@ have a better layout on the new link, so the full ranking follows, and is the re
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -46,20 +46,16 @@ class QuickAnswer:
     def __init__(self, sites: SiteOptions, *question: object) -> None:
         self._link = sites.link
         self._key = None
-        self._wait: Callable[[], bool] | None = None
-        self._is_printed = False
+        self._wait: Callable[[], bool] = lambda: False
         if is_cache_enabled() and sites.link and not any(spec.link for spec in sites.specs):
             gpus = [sites.sites, sites.gpus_per_site, [spec.gpus.model_dump(mode="json") for spec in sites.specs]]
             self._key = build_key(question, gpus, sorted(parse_link(sites.link)))
         if self._key is not None and (earlier := read_entry(self._key, dict)) is not None:
-            self._wait = start_forked(partial(_print_ranking, earlier, sites.link))
+            self._wait = cache(start_forked(partial(_print_ranking, earlier, sites.link)))
 
     def wait(self) -> bool:
         """Return whether there was an answer, once it is printed."""
-        if self._wait is not None:
-            self._is_printed = self._wait()
-            self._wait = None
-        return self._is_printed
+        return self._wait()
 
     def store(self, rows: Sequence[tuple[str, RunEstimate]]) -> None:
         """Keep the label and estimate of each row that fits in memory for the next question."""
