@@ -86,14 +86,12 @@ def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
     """Map each run whose losses later code changes would alter to its numerics version and those changes."""
     affected = {}
     for run in runs:
-        try:
+        with suppress(InputError):  # the command reports damage if it needs this run
             revision = infer_initial_revision(read_json(run / "environment.json", Environment))
             if revision == NUMERICS_REVISION or detect_folder_kind(run) != "run":
                 continue
             if corrections := list_corrections(read_yaml(run / "scenario.yaml"), revision):
                 affected[run] = revision, corrections
-        except InputError:  # the command reports damage if it needs this run
-            continue
     return affected
 
 

@@ -227,10 +227,7 @@ def _analyze_run(
     def at(bandwidth: float) -> Conditions:
         return override(scenario, {"network.bandwidth": bandwidth})
 
-    def simulate(bandwidth: float) -> float:
-        return seconds(at(bandwidth))
-
-    result = search_bandwidths(skip_linear_ranges(simulate), useful, free)
+    result = search_bandwidths(skip_linear_ranges(lambda bandwidth: seconds(at(bandwidth))), useful, free)
     if None not in result.needed.values() or result.curve[BANDWIDTH_GRID[-1]] < BOTTLENECK_FACTOR * free:
         return result
     bottleneck = finder.find(at(BANDWIDTH_GRID[-1]))
