@@ -38,6 +38,11 @@ def flatten_with_indices(data: Mapping[str, Any], keys: Iterable[str]) -> dict[s
     return result
 
 
+def is_within(key: str, keys: Iterable[str]) -> bool:
+    """Return whether a dotted key is among ``keys``, or in one of their sections."""
+    return any(key == one or key.startswith(f"{one}.") for one in keys)
+
+
 def format_value(value: Any) -> str:
     """Return a setting's value as it is written on the command line."""
     return value if isinstance(value, str) else json.dumps(value, default=str)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from simdist.results.compare.grouping import group_by
 from simdist.results.compare.labels import join_words, rate_label
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.timings import describe_training, hash_results, key_without_bandwidth, list_bandwidths
@@ -64,9 +65,7 @@ def select_retimings(runs: Sequence[Run], requested: Sequence[Path] = ()) -> lis
 
 
 def _assign_folders(runs: Sequence[Run], folders: Sequence[Path]) -> dict[Run, list[Path]]:
-    by_parent: dict[str, list[Path]] = {}
-    for folder in folders:
-        by_parent.setdefault(os.path.realpath(folder.parent.parent), []).append(folder)
+    by_parent = group_by(folders, lambda folder: os.path.realpath(folder.parent.parent))
     own = {run: by_parent.get(os.path.realpath(run.path), []) for run in runs}
     # A run that was resumed after its retiming has other steps now.
     return {run: [one for one in own[run] if one.name not in {old.name for old in run.outdated}] for run in runs}
@@ -172,10 +171,7 @@ def _identify_training(run: Run) -> str:
 
 def find_subjects(runs: Sequence[Run]) -> set[str]:
     """Return the timing keys that are being compared: those in which two runs of the same training differ."""
-    twins: dict[str, list[Run]] = {}
-    for run in runs:
-        twins.setdefault(_identify_training(run), []).append(run)
-    groups = [group for group in twins.values() if len(group) > 1]
+    groups = [group for group in group_by(runs, _identify_training).values() if len(group) > 1]
     return {key for group in groups for key in _find_differing_keys([*map(flatten_assumptions, group)])}
 
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words
-from simdist.results.config_diff import canonical_json, format_value
+from simdist.results.config_diff import canonical_json, format_value, is_within
 
 #: Amounts within this fraction are equal, because whole steps and examples rarely give the same total.
 TOLERANCE = 0.02
@@ -135,16 +135,12 @@ def summarize_differences(differences: Iterable[Difference]) -> str:
 
 def identify_without(settings: Mapping[str, Any], keys: Collection[str]) -> str:
     """Return a string that is equal for settings that differ only in ``keys``, which may be whole sections."""
-    return canonical_json({key: value for key, value in settings.items() if not _is_within(key, keys)})
+    return canonical_json({key: value for key, value in settings.items() if not is_within(key, keys)})
 
 
 def is_declared(given: Collection[str], keys: Collection[str]) -> bool:
     """Return whether one of the dotted keys ``given`` is among ``keys``, or in one of their sections."""
-    return any(_is_within(key, keys) for key in given)
-
-
-def _is_within(key: str, keys: Collection[str]) -> bool:
-    return any(key == one or key.startswith(f"{one}.") for one in keys)
+    return any(is_within(key, keys) for key in given)
 
 
 def _read_values(rivals: Mapping[str, Rival], condition: Condition, quantity: str) -> dict[str, str]:

@@ -8,17 +8,19 @@ other methods.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypeVar
 
 from simdist.errors import InputError, suggest
 from simdist.results.compare.labels import display_name, format_codec, format_setting
-from simdist.results.config_diff import canonical_json, flatten_config
+from simdist.results.config_diff import canonical_json, flatten_config, is_within
 from simdist.results.launched_scripts import find_distinct_arguments, format_script, format_words
 
 FlatSettings = Mapping[str, Any]
+Item = TypeVar("Item")
+Key = TypeVar("Key")
 
 #: keys that identify a run or control its execution and logging; ignored when grouping
 _EXECUTION_KEYS = re.compile(
@@ -78,6 +80,14 @@ class RunIdentity:
         return format_hyperparameters(self.setting)
 
 
+def group_by(items: Iterable[Item], identify: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+    """Return the items by their key, in order of first occurrence."""
+    groups: dict[Key, list[Item]] = {}
+    for item in items:
+        groups.setdefault(identify(item), []).append(item)
+    return groups
+
+
 def format_hyperparameters(setting: FlatSettings) -> str:
     """Format tuned hyperparameters as a short label.
 
@@ -102,18 +112,14 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
         _check_group_keys(by, settings)
 
     def decides(key: str) -> bool:
-        if by is not None:
-            return any(key == one or key.startswith(f"{one}.") for one in by)
-        return _defines_method(key)
+        return _defines_method(key) if by is None else is_within(key, by)
 
     choices = [{key: value for key, value in one.items() if decides(key)} for one in settings]
     labels = ["" if by is not None else str(scenario.get("label") or "") for scenario in scenarios]
     if by is None:
         labels = _separate_curves(labels, settings)
     keys = [(label, canonical_json(choice)) for label, choice in zip(labels, choices, strict=True)]
-    members: dict[tuple[str, str], list[int]] = {}
-    for at, key in enumerate(keys):
-        members.setdefault(key, []).append(at)
+    members = group_by(range(len(keys)), keys.__getitem__)
     firsts = [choices[indices[0]] for indices in members.values()]
     names = dict(zip(members, _name_methods([label for label, _ in members], firsts), strict=True))
     varied = {key: _varying_keys([settings[at] for at in indices], decides) for key, indices in members.items()}
@@ -308,7 +314,7 @@ def _format_part(key: str, choice: FlatSettings) -> str:
 
 
 def _section(key: str) -> str:
-    return next((section for section in _SELECTORS if key == section or key.startswith(f"{section}.")), key)
+    return next((section for section in _SELECTORS if is_within(key, [section])), key)
 
 
 def _count_distinct(rows: Sequence[Sequence[str]]) -> int:

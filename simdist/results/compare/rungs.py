@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from simdist.files.folder_format import find_ladder
 from simdist.results.compare.budgets import get_study_file
-from simdist.results.compare.grouping import identify_runs
+from simdist.results.compare.grouping import group_by, identify_runs
 from simdist.results.compare.labels import format_setting
-from simdist.results.config_diff import canonical_json, flatten_config
+from simdist.results.config_diff import canonical_json, flatten_config, is_within
 from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import read_yaml
 
@@ -46,14 +46,14 @@ class Rung:
 
 def split_rungs(runs: Sequence[Run]) -> list[Rung]:
     """Return the rungs of ``runs``, by size and then by their other settings; empty unless there are several."""
-    folders = _group(runs, lambda run: get_study_file(run).parent)
+    folders = group_by(runs, lambda run: get_study_file(run).parent)
     ladders = {find_ladder(folder) for folder in folders}
     if len(ladders) == 1 and (ladder := ladders.pop()) is not None:
         keys = [key for rung in read_yaml(ladder / "study.yaml").get("rungs") or () for key in rung]
         return _build_rungs([*folders.values()], keys, [*folders])
     if any(run.launched for run in runs):
         return []
-    groups = [*_group(runs, lambda run: canonical_json(_select_model_settings(run))).values()]
+    groups = [*group_by(runs, lambda run: canonical_json(_select_model_settings(run))).values()]
     if len({group[0].summary.get(SIZE) for group in groups}) < 2:
         return []
     # If the sizes do not have the same rivals, the model is a part of the methods that are being compared.
@@ -75,13 +75,6 @@ def list_series(rungs: Sequence[Rung]) -> list[tuple[str, list[Rung]]]:
             groups.setdefault(canonical_json({**rung.position, key: None}), []).append(rung)
         series += [(key, group) for group in groups.values() if len(group) > 1]
     return series if {rung for _, group in series for rung in group} == {*rungs} else [("", [*rungs])]
-
-
-def _group(runs: Sequence[Run], identify: Callable[[Run], Any]) -> dict[Any, list[Run]]:
-    groups: dict[Any, list[Run]] = {}
-    for run in runs:
-        groups.setdefault(identify(run), []).append(run)
-    return groups
 
 
 def _select_model_settings(run: Run) -> dict[str, Any]:
@@ -117,7 +110,7 @@ def _find_varied_settings(groups: Sequence[Sequence[Run]], keys: Sequence[str]) 
     varied = {}
     for section in dict.fromkeys(keys):
         names = (name for settings in by_label for own in settings.values() for name in own)
-        for key in dict.fromkeys(name for name in names if f"{name}.".startswith(f"{section}.")):
+        for key in dict.fromkeys(name for name in names if is_within(name, [section])):
             rows = [[settings[label].get(key) for settings in by_label] for label in shared]
             values = max(rows, key=_count_distinct, default=[])
             if _count_distinct(values) > 1:

@@ -11,6 +11,7 @@ import numpy as np
 
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
+from simdist.results.compare.grouping import group_by
 from simdist.results.compare.labels import list_labels
 from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
@@ -157,9 +158,7 @@ def _numerics_value(key: str, run: Run) -> str:
 
 def _by_value(runs: Sequence[Run], value: Callable[[Run], str]) -> str:
     """Format runs grouped by value as "A: run1, run2; B: run3"; return "" if all values are equal."""
-    groups: dict[str, list[Run]] = {}
-    for run in runs:
-        groups.setdefault(value(run), []).append(run)
+    groups = group_by(runs, value)
     return "; ".join(f"{key}: {_labels(members)}" for key, members in groups.items()) if len(groups) > 1 else ""
 
 
