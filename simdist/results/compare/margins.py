@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import quote_label
 from simdist.results.compare.one_site import find_break_even
@@ -75,6 +76,17 @@ def measure_margin(
 def export_margin(margin: Margin | None) -> dict[str, Any]:
     """Return the fields of a margin as plain data, which are all None without one."""
     return margin._asdict() if margin else dict.fromkeys(Margin._fields)
+
+
+def export_range(fastest: FastestRange, margin: Margin | None) -> dict[str, Any]:
+    """Return a range of bandwidth, its winners and their margin as plain data."""
+    return {
+        "from": fastest.low,
+        "to": fastest.high,
+        "methods": [*fastest.labels],
+        "from_bounds": [fastest.start.low, fastest.start.high] if fastest.start else None,
+        **export_margin(margin),
+    }
 
 
 def format_factor(factor: float) -> str:

@@ -15,7 +15,7 @@ from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import quote_label, rate_label
-from simdist.results.compare.margins import Margin, export_margin, measure_margin
+from simdist.results.compare.margins import Margin, export_range, measure_margin
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
 from simdist.units import format_count
@@ -268,11 +268,7 @@ class RealSizeComparison:
             },
             "fastest": [
                 {
-                    "from": fastest.low,
-                    "to": fastest.high,
-                    "methods": [*fastest.labels],
-                    "from_bounds": [fastest.start.low, fastest.start.high] if fastest.start else None,
-                    **export_margin(margin),
+                    **export_range(fastest, margin),
                     "wins_across_bands": decider is None,
                     "decider": decider and decider._asdict(),
                 }

@@ -7,7 +7,8 @@ import gzip
 import math
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import distribution
@@ -21,7 +22,7 @@ from simdist.results.compare.assumptions import format_changes, list_shown_chang
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
-from simdist.results.compare.margins import export_margin
+from simdist.results.compare.margins import export_range
 from simdist.results.compare.rungs import Rung
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import list_bandwidths
@@ -108,8 +109,7 @@ def write_report(
         write_report(own, _choose_rung_folder(rung, folder), None, figure_width)
     figures = draw_all(comparison, used, figure_width)
     page = folder / "report.html"
-    try:
-        claim_report_folder(folder)
+    with claim_report_folder(folder):
         if used.rows:
             used.write(folder / "figures")
         images = embed_figures(figures, folder / "figures")
@@ -118,8 +118,6 @@ def write_report(
         (folder / "figures").mkdir(exist_ok=True)
         (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
         write_text_atomically(page, _render(comparison, used, figures, images, folder))
-    except OSError as error:
-        raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
 
 
@@ -141,20 +139,22 @@ def _match_figure_files(figures: Sequence[ReportFigure], comparison: Comparison,
 
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
     """Write only these figures to a report's folder, and return their PNG files. Raise InputError if that fails."""
-    try:
-        claim_report_folder(folder)
+    with claim_report_folder(folder, "figures"):
         return [save_figure(one.figure, folder / "figures" / one.name)[0] for one in figures if one.figure is not None]
-    except OSError as error:
-        raise InputError(f"cannot write figures to {folder}: {error}; choose another folder with --out") from error
 
 
-def claim_report_folder(folder: Path) -> None:
-    """Write a placeholder page if there is no report yet, which marks the figures as simdist's."""
+@contextmanager
+def claim_report_folder(folder: Path, what: str = "the report") -> Iterator[None]:
+    """Mark the figures as simdist's with a placeholder page, if there is no report yet. OSError becomes InputError."""
     page = folder / "report.html"
-    if not page.exists():
-        folder.mkdir(parents=True, exist_ok=True)
-        text = "This report was not finished. <code>simdist report</code> writes all of it."
-        page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>{text}", encoding="utf-8")
+    try:
+        if not page.exists():
+            folder.mkdir(parents=True, exist_ok=True)
+            text = "This report was not finished. <code>simdist report</code> writes all of it."
+            page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>{text}", encoding="utf-8")
+        yield
+    except OSError as error:
+        raise InputError(f"cannot write {what} to {folder}: {error}; choose another folder with --out") from error
 
 
 def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:
@@ -248,16 +248,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
 
 
 def _export_ranges(comparison: Comparison) -> list[dict[str, Any]]:
-    return [
-        {
-            "from": fastest.low,
-            "to": fastest.high,
-            "methods": [*fastest.labels],
-            "from_bounds": [fastest.start.low, fastest.start.high] if fastest.start else None,
-            **export_margin(comparison.measure_margin(fastest)),
-        }
-        for fastest in comparison.ranges
-    ]
+    return [export_range(fastest, comparison.measure_margin(fastest)) for fastest in comparison.ranges]
 
 
 def _export_alternative(comparison: Comparison, alternative: Alternative) -> dict[str, Any]:

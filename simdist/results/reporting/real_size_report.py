@@ -62,8 +62,7 @@ def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_
         fit_to_width(figure, figure_width)
     drawn = ReportFigure(FIGURE, "Time against bandwidth", BAND_NOTE, figure)
     page = folder / "report.html"
-    try:
-        claim_report_folder(folder)
+    with claim_report_folder(folder):
         text = load_template("real_size.html.j2").render(
             comparison=comparison,
             drawn=drawn,
@@ -72,6 +71,4 @@ def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_
             get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
         )
         write_text_atomically(page, text)
-    except OSError as error:
-        raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
