@@ -93,6 +93,11 @@ class Method:
         """Return whether the method is a launched script that reported no such loss."""
         return all(lacks_loss(run, kind) for run in self.runs)
 
+    def starts_below(self, target: Target) -> bool:
+        """Return whether a seed's first value already beats the target, so that its cost is only an upper bound."""
+        curves = [loss_curve(run.steps, target.curve)[1] for run in self.runs]
+        return any(len(losses) and losses[0] < target.loss for losses in curves)
+
     def mean(self, name: str) -> Interval[Any]:
         """Return the mean of a metric over seeds, with its confidence interval.
 

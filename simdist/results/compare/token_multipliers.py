@@ -160,14 +160,12 @@ def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit:
     """Return the tokens that a method needs for ``target``, in multiples of ``unit``."""
     by_seed = {}
     limits = []
-    starts_below = False
     for run in method.runs:
         needed = value_at_targets(run.steps, tokens[run], np.array([target.loss]), target.curve)[0]
         by_seed[run.seed] = float(needed / unit)
         limits.append(min(needed, tokens[run][-1]) / unit)
-        starts_below |= bool((loss_curve(run.steps, target.curve)[1][:1] < target.loss).any())
     limit = geometric_mean(limits)
     if math.inf in by_seed.values():
         return TokenMultiplier(math.inf, by_seed, _get_source(method), "lower", limit)
     multiplier = TokenMultiplier(limit, by_seed, _get_source(method))
-    return replace(multiplier, bound="upper", limit=limit) if starts_below else multiplier
+    return replace(multiplier, bound="upper", limit=limit) if method.starts_below(target) else multiplier

@@ -13,7 +13,7 @@ from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.grouping import group_by
 from simdist.results.compare.labels import list_labels
-from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
+from simdist.results.compare.loss_metrics import Target, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.privacy import list_privacy_caveats
 from simdist.results.compare.stored_labels import modernize_label
@@ -222,7 +222,7 @@ def list_compute_caveats(runs: Sequence[Run]) -> list[str]:
 def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:
     """Return those of :func:`list_caveats` that depend on the target's value."""
     caveats = describe_missed_budgets([run for method in shown for run in method.runs], target)
-    if early := [method.label for method in shown if _starts_below_target(method, target)]:
+    if early := [method.label for method in shown if method.starts_below(target)]:
         first = "first evaluation"
         remedy = "log losses more often" if _has_external_losses(shown) else "evaluation.every"
         if any(method.runs[0].budgets for method in shown):
@@ -263,11 +263,6 @@ def _list_script_caveats(shown: Sequence[Method], target: Target) -> list[str]:
                 f"{_labels(unequal)}. Give each run its own label or seed."
             )
     return caveats
-
-
-def _starts_below_target(method: Method, target: Target) -> bool:
-    curves = [loss_curve(run.steps, target.curve)[1] for run in method.runs]
-    return any(len(losses) and losses[0] < target.loss for losses in curves)
 
 
 def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[str, float]:

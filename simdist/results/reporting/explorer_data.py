@@ -129,10 +129,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
         return None
     kind = comparison.target.kind
     networks = comparison.data.timed_networks
-    own = {run: run.steps for run in comparison.shown_runs}
-    slow_links = {
-        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run)} for run in comparison.shown_runs
-    }
+    own = {run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run)} for run in comparison.shown_runs}
 
     def line(method: Method) -> dict[str, Any]:
         steps, losses = mean_loss_curve(method, own, kind, lambda columns: columns["step"])
@@ -141,7 +138,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
             mean_loss_curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0]
             for _, tables in networks
         ]
-        slow = mean_loss_curve(method, slow_links, kind, lambda columns: columns["slow_link_bytes"])[0]
+        slow = mean_loss_curve(method, own, kind, lambda columns: columns["slow_link_bytes"])[0]
         keep = np.unique(np.linspace(0, len(steps) - 1, min(MAX_POINTS, len(steps))).astype(int))
         return {
             "name": method.label,

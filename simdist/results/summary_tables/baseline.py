@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from simdist.results.compare.confidence_intervals import Interval
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import compare_pair
 from simdist.results.compare.timings import log_seconds_to_targets
-from simdist.results.summary_tables.base import RATIO_SCALES, TIME_SCALES, Cell, Table, format_interval, geomean_cell
+from simdist.results.summary_tables.base import RATIO_SCALES, TIME_SCALES, Cell, Table, geomean_cell, mean_cell
 from simdist.results.summary_tables.comparison import Row, to_target_cell
 
 
@@ -49,13 +50,8 @@ def _loss_cell(losses: Mapping[str, Mapping[int, float]], method: str, baseline:
         return Cell(
             f"{' and '.join(diverged)} diverged" if diverged else "no seed in common", decided=bool(significant)
         )
-    low, high = (
-        (float(difference.low), float(difference.high)) if math.isfinite(difference.half_width) else (None, None)
-    )
-    text = (
-        f"{'+' if difference.mean > 0 else ''}{format_interval(float(difference.mean), float(difference.half_width))}"
-    )
-    return Cell(_mark_significant(text, significant), float(difference.mean), low, high, bool(significant))
+    cell = mean_cell(Interval(float(difference.mean), float(difference.half_width), difference.count))
+    return _mark_significant(replace(cell, text=f"+{cell.text}") if difference.mean > 0 else cell, bool(significant))
 
 
 def _speedup_cells(
@@ -73,7 +69,7 @@ def _speedup_cells(
             names = {method: "", baseline: f"{baseline.label}: "}
             texts = [f"{names[one]}{to_target_cell(one, logs[one], TIME_SCALES).text}" for one in not_reaching]
             cell = Cell("; ".join(texts) or "no seed in common")
-        cells.append(Cell(_mark_significant(cell.text, decided), cell.value, cell.low, cell.high, decided))
+        cells.append(_mark_significant(cell, decided))
     return cells
 
 
@@ -83,5 +79,5 @@ def _difference(values: Any, losses: Any, one: str, other: str) -> tuple[Interva
     return difference, above | compare_pair(other, one, values, losses)[1]
 
 
-def _mark_significant(text: str, decided: bool) -> str:
-    return f"{text}*" if decided else text
+def _mark_significant(cell: Cell, decided: bool) -> Cell:
+    return replace(cell, text=f"{cell.text}*" if decided else cell.text, decided=decided)

@@ -265,9 +265,7 @@ def step_time_table(comparison: Comparison) -> Table:
         [method.label, *(Cell(seconds_text(one[method.label]), one[method.label]) for one in times.values())]
         for method in (comparison.shown if times else ())
     ]
-    return Table(
-        "step_times", "Simulated time per step", ["method", *times], rows, STEP_NOTE if comparison.has_scripts else ""
-    )
+    return Table("step_times", "Simulated time per step", ["method", *times], rows, STEP_NOTE if times else "")
 
 
 # --- tuning --------------------------------------------------------------------------------------------------------
