@@ -331,33 +331,17 @@ class Reduction:
         with check_purity(f"compression {method.name!r}", shared, "a gradient or its state"):
             means, states = await method.combine(named, states, links)
         after = [states.get(piece.name, state) for piece, state in zip(gradients, before, strict=True)]
-        return [self._without_padding(piece, means[piece.name], worker) for piece in gradients], after
-
-    def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
-        """Return a ``[shards, rows]`` mask of a sharded parameter's non-padding rows, or None if it has no padding."""
-        shards = piece.count_shards(self.layout.mesh)
-        if piece.rows * shards == piece.shape[0]:
-            return None
-        rows = torch.arange(shards * piece.rows, device=like.device)
-        real: Tensor = (rows < piece.shape[0]).unflatten(0, (shards, piece.rows))
-        return real
-
-    def _without_padding(self, piece: Piece, mean: Tensor, worker: Worker) -> Tensor:
-        """Zero the padding rows of the gradient shard ``mean``, which lossy compression may have made nonzero."""
-        rows = self._real_rows(piece, mean)
-        if rows is None:
-            return mean
-        mask = piece._get_shard_axis(worker).share(worker.ops.alike(rows), -2).squeeze(-2)
-        return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
+        return [piece.zero_padding(means[piece.name], worker) for piece in gradients], after
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
         """Return a flat mask that is False where a parameter's gradient is FSDP padding, or None if it has none.
 
         It covers all shards if ``axis`` is ``shards``, else this rank's. ``piece`` is the parameter's layout.
         """
-        rows = self._real_rows(piece, like)
-        if rows is None:
+        shards = piece.count_shards(self.layout.mesh)
+        if piece.rows * shards == piece.shape[0]:
             return None
+        rows = torch.arange(shards * piece.rows, device=like.device).reshape(shards, piece.rows) < piece.shape[0]
         mask = worker.ops.alike(rows.repeat_interleave(piece.size // piece.rows, -1))
         if axis == "shards":
             return mask
@@ -381,7 +365,7 @@ class Reduction:
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
         """Log the norm and the spread over workers of each compressor state (e.g. error residual) in ``memories``."""
-        pieces = {piece.name: piece for unit in self.layout.units for piece in unit.pieces}
+        pieces = self.layout.pieces
         for key, state in memories.items():
             axis, _, name = key.partition("/")
             link = self._link(axis, pieces[name], worker, 0)
