@@ -75,7 +75,8 @@ class BackwardOverlap:
         self._started: list[_StartedBucket] = []
         #: How many rounds of cross-replica collectives each bucket issued in the last overlapped step.
         self._exchanges: dict[int, int] = {}
-        self._encoding: Encoding | None = None
+        #: The message codecs and gradient compressors of the optimizer step that starts during the backward pass.
+        self.encoding: Encoding | None = None
         self._steps = 0
         self._repeats = 0
         self._is_given_up = False
@@ -102,12 +103,7 @@ class BackwardOverlap:
             if param not in self._hooks and param.requires_grad:
                 self._hooks[param] = param.register_post_accumulate_grad_hook(_make_hook(self._count_arrival))
         self._own_groups = copy_groups(self._groups.by_axis, len(self._stacks), self._device)
-        self._encoding = encoding
-
-    @property
-    def encoding(self) -> Encoding | None:
-        """The message codecs and gradient compressors of the optimizer step that starts during the backward pass."""
-        return self._encoding
+        self.encoding = encoding
 
     def catch_up(self) -> None:
         """Start the optimizer update of each parameter bucket, except the last, that no gradient hook has started.
@@ -209,7 +205,7 @@ class BackwardOverlap:
         source = self._source()
         assert source is not None
         index = len(self._started)
-        program = source._prepare_step(self._stacks[index], grads, self._encoding, is_early=True)
+        program = source._prepare_step(self._stacks[index], grads, self.encoding, is_early=True)
         is_last = index == len(self._stacks) - 1  # the last bucket starts in step(), so its inputs cannot change
         checksums = torch.empty(0) if is_last else _summarize(program, grads, grads)
         ordered = OrderedRun(program.start_exchanges(grads, self._own_groups[index]), self._device, index)

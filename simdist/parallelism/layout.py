@@ -88,7 +88,8 @@ class Layout:
         shard_dims: Mapping[str, int] | None = None,
         sharding: Sharding = "full",
     ) -> None:
-        for param in (param for unit in units for param in unit.params):
+        params = [param for unit in units for param in unit.params]
+        for param in params:
             if not param.shape:
                 raise InputError(
                     f"got the scalar parameter {param.name!r}, which cannot be sharded; expected at least one "
@@ -99,7 +100,6 @@ class Layout:
         self.keeps_params = sharding != "full" and mesh.shards > 1
         self.vectors_apart = vectors_apart
         self._dims = shard_dims or {}
-        params = [param for unit in units for param in unit.params]
         moving = [param for param in params if param.moves]
         self.assignments: tuple[Assignment, ...] = stacks(rule, moving, mesh, decay_of, skips, batched, self._dims)
         self.batched = batched and any(a.rule.by_matrix for a in self.assignments)
@@ -124,7 +124,8 @@ class Layout:
             for buffer in unit_layout.buffers
             if mesh.shards == 1 and not self.syncs_once
         }
-        self._places = {param.name: (index, unit) for index, (unit, param) in enumerate(_list_params(units))}
+        names = [(unit.name, param.name) for unit in units for param in unit.params]
+        self._places = {name: (index, unit) for index, (unit, name) in enumerate(names)}
         self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
 
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
@@ -373,10 +374,6 @@ class Layout:
     def _cut(pieces: tuple[Piece, ...], flat: Tensor) -> Values:
         chunks = flat.split([p.size for p in pieces], -1)
         return {p.name: p.local(x) for p, x in zip(pieces, chunks, strict=True)}
-
-
-def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
-    return [(unit.name, param) for unit in units for param in unit.params]
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:

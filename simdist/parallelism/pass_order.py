@@ -192,7 +192,7 @@ async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDt
     With ``float8``, the matmuls of all units except the root are timed in float8.
     """
     forward = worker.labelled("forward", segment.unit.name)
-    weights = segment.weights * _itemsize(format)
+    weights = segment.weights * getattr(torch, format).itemsize
     dtype = _select_matmul_dtype(segment, format, float8)
     await forward.compute_pass(segment.forward_flops, "forward", weights, dtype, segment.forward_operators)
 
@@ -205,7 +205,7 @@ async def compute_backward(
     Activation ``checkpointing`` adds recomputation, and ``float8`` overrides ``format``. The root unit ignores both.
     """
     backward = worker.labelled("backward", segment.unit.name)
-    weights = segment.weights * _itemsize(format)
+    weights = segment.weights * getattr(torch, format).itemsize
     dtype = _select_matmul_dtype(segment, format, float8)
     gradients = backward.compute_pass(
         segment.backward_flops, "backward", 2 * weights, dtype, segment.backward_operators
@@ -233,8 +233,3 @@ def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -
 def _select_matmul_dtype(segment: SegmentPass, format: MatmulDtype, float8: bool) -> MatmulDtype:
     # Float8 recipes leave the output head in 16 bits.
     return "float8" if float8 and not segment.unit.root else format
-
-
-def _itemsize(format: MatmulDtype) -> int:
-    dtype: torch.dtype = getattr(torch, format)
-    return dtype.itemsize
