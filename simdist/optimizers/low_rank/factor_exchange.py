@@ -139,12 +139,25 @@ class FactorExchange:
         return mean, sent if self.settings.factor_feedback else w
 
     def clear_padding(self, part: str, factor: Tensor) -> Tensor:
-        """Zero the padding of a decoded low-rank ``factor``; ``part`` is ``P`` (left factor) or ``W`` (right)."""
+        """Zero the padding of a decoded low-rank ``factor``.
+
+        That is the stack's dummy matrices, FSDP's padding rows and any columns beyond a matrix's rank. ``part`` is
+        ``P`` (the left factor, which is sharded by matrices) or ``W`` (the right factor, which is sharded by rows).
+        """
         if factor.is_meta:
             return factor
-        return torch.where(
-            _mark_real_elements(self.stack, self.worker, self.rank, part, factor), factor, 0
-        ).contiguous()
+        stack = self.stack
+        shards = self.worker.mesh.shards
+        real = _mark_real_matrices(stack.keys, factor.device)
+        real = self.worker.dealt(real.reshape(*(1,) * (factor.ndim - 3), -1, 1, 1), -3)
+        if isinstance(self.rank, Tensor):
+            real = real & (torch.arange(factor.shape[-1], device=factor.device) < self.rank[..., None, None])
+        if part == "P":
+            real = shards.share(real, -3)
+        else:
+            rows = torch.arange(shards.size * stack.rows, device=factor.device).reshape(1, -1, 1) < stack.shape[0]
+            real = real & shards.share(self.worker.ops.alike(rows), -2)
+        return torch.where(real, factor, 0).contiguous()
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
@@ -160,22 +173,3 @@ def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
 def _mark_real_matrices(keys: tuple[str | None, ...], device: torch.device) -> Tensor:
     """Return a bool tensor that is True for each parameter name in ``keys`` and False for each None (padding)."""
     return torch.tensor([key is not None for key in keys], device=device)
-
-
-def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:
-    """Return a mask for the batched low-rank ``factor`` that is False for elements that are only padding.
-
-    These are the dummy matrices of ``stack``, FSDP's padding rows and any columns beyond a matrix's ``rank``. ``part``
-    names the factor: ``P``, which is sharded by matrices, or ``W``, which is sharded by rows.
-    """
-    shards = worker.mesh.shards
-    real = _mark_real_matrices(stack.keys, factor.device)
-    real = worker.dealt(real.reshape(*(1,) * (factor.ndim - 3), -1, 1, 1), -3)
-    if isinstance(rank, Tensor):
-        real = real & (torch.arange(factor.shape[-1], device=factor.device) < rank[..., None, None])
-    if part == "P":
-        owned: Tensor = shards.share(real, -3)
-        return owned
-    rows = torch.arange(shards.size * stack.rows, device=factor.device).reshape(1, -1, 1) < stack.shape[0]
-    local_rows: Tensor = shards.share(worker.ops.alike(rows), -2)
-    return real & local_rows
