@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -92,6 +93,19 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
                 float(group[key])
             except (TypeError, ValueError):
                 raise InputError(f"{key}: got {group[key]!r} in param_groups[{index}]; expected a number") from None
+
+
+def warn_of_skipped_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Warn if the algorithm of a parameter group needs the loss or a statistic of all parameters."""
+    for own in (select_rule(rule, group) for group in groups):
+        if own.couples_stacks or own.needs_closure:
+            method = "prepare_with_closure" if own.needs_closure else "prepare_step"
+            warnings.warn(
+                f"{own.name}: simdist.optim never calls {method}, so the updates lack what it computes and differ "
+                "from a scenario's. Use an optimizer that needs neither the loss nor a statistic of all parameters",
+                stacklevel=1,
+            )
+            return
 
 
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:

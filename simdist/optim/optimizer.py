@@ -24,7 +24,7 @@ from simdist.optim.collectives import AxisGroups, run_program
 from simdist.optim.encoding import Encoding, Target, read_step
 from simdist.optim.gradient_norms import Clipping, compute_norm
 from simdist.optim.group_builder import GroupBuilder
-from simdist.optim.group_settings import make_rule
+from simdist.optim.group_settings import make_rule, warn_of_skipped_preparation
 from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
@@ -115,6 +115,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().__init__(name_parameters(params) if isinstance(params, nn.Module) else params, defaults)
         self._is_constructed = True
         self._builder.check_arguments(rule)
+        warn_of_skipped_preparation(rule, self.param_groups)
         model = replicas if isinstance(replicas, nn.Module) else None
         self._wrappers = WrapperControl(self._process_groups, self._builder.names, module, model)
         self._wrappers.locate()

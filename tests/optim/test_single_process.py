@@ -1,6 +1,7 @@
 """The torch optimizers follow the conventions of ``torch.optim``, without ``torch.distributed``."""
 
 import copy
+from typing import ClassVar
 
 import pytest
 import torch
@@ -143,3 +144,30 @@ def test_invalid_arguments_are_named(options, named):
 def test_rule_must_be_an_instance():
     with pytest.raises(InputError, match="Muon"):
         RuleOptimizer(Net(), rules.Muon)
+
+
+class CoupledSGD(rules.SGD):
+    couples_stacks: ClassVar[bool] = True
+
+    async def prepare_step(self, inputs, worker):
+        raise AssertionError("the warning is out of date")
+
+
+class ClosureSGD(CoupledSGD):
+    couples_stacks: ClassVar[bool] = False
+    needs_closure: ClassVar[bool] = True
+
+
+@pytest.mark.parametrize(
+    ("rule", "method"),
+    [
+        (CoupledSGD(lr=0.1), "prepare_step"),
+        (ClosureSGD(lr=0.1), "prepare_with_closure"),
+        (rules.Muon(lr=0.1, auxiliary=CoupledSGD(lr=0.1)), "prepare_step"),
+    ],
+)
+def test_rule_whose_preparation_is_skipped_warns_once_and_steps(rule, method):
+    model = Net()
+    with pytest.warns(UserWarning, match=f"sgd: .*{method}") as caught:
+        train(model, RuleOptimizer(model, rule, roles=SETTINGS["roles"]), [0])
+    assert len(caught) == 1
