@@ -33,10 +33,12 @@ def measure_multipliers(losses: pd.DataFrame, study: StudySettings) -> dict[str,
         return {}
     steps = sorted(set(baseline.steps))[sorted(study.budgets).index(1)]
     target = baseline[baseline.steps == steps].val_loss.mean()
-    return {label: _measure_method(rows, target, steps) for label, rows in finished.items()}
+    needed = _measure_method(baseline, target, 1.0)
+    assert needed.bound is None, "every seed of the baseline must pass its mean loss between two budgets"
+    return {label: _measure_method(rows, target, needed.value) for label, rows in finished.items()}
 
 
-def _measure_method(rows: pd.DataFrame, target: float, baseline_steps: int) -> TokenMultiplier:
+def _measure_method(rows: pd.DataFrame, target: float, baseline_steps: float) -> TokenMultiplier:
     by_seed = {}
     for seed in sorted(set(rows.seed)):
         own = rows[rows.seed == seed]

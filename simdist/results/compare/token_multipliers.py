@@ -103,7 +103,8 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
 
     A target set by the user takes precedence. Otherwise, with budgets, it is the baseline's mean final loss at budget 1
     (the study's own ``steps``). The report's default target is the loss of the largest budget, which no method that
-    needs more tokens than the baseline could reach. Without budgets, it is the report's target.
+    needs more tokens than the baseline could reach. Without budgets, it is the report's target. The baseline's
+    tokens are interpolated for each seed as a rival's are, so that a copy of the baseline has the multiplier 1.
 
     Raises:
         InputError: as :func:`measure_token_multipliers`.
@@ -114,11 +115,8 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
         raise InputError(f"token multipliers need a target loss, but {target.rule}")
     tokens = _accumulate_tokens(comparison)
     if not target.by_hand and _get_source(baseline) == "budgets":
-        steps = _find_unit_budget(baseline.runs[0])
-        curves = [loss_curve(run.steps, target.kind) for run in baseline.runs]
-        loss = fmean(float(np.interp(steps - 1, *curve)) for curve in curves)
-        rule = f"the baseline's mean final {target.kind} loss after {steps:,} steps ({baseline.label})"
-        return replace(target, loss=loss, rule=rule), geometric_mean(tokens[run][steps - 1] for run in baseline.runs)
+        target = _aim_at_unit_budget(baseline, target)
+        return target, _measure(baseline, tokens, target, 1.0).value
     for one in filter(None, [target, comparison.baseline_target]):
         needed = _measure(baseline, tokens, one, 1.0)
         if needed.bound is None:
@@ -129,12 +127,24 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     )
 
 
+def _aim_at_unit_budget(baseline: Method, target: Target) -> Target:
+    """Return the baseline's mean final loss at budget 1, or the closest loss within every seed's budgets."""
+    steps = _find_unit_budget(baseline.runs[0])
+    curves = [loss_curve(run.steps, target.kind) for run in baseline.runs]
+    mean = fmean(float(np.interp(steps - 1, *curve)) for curve in curves)
+    highest = min(losses[0] for _, losses in curves)
+    lowest = max(losses.min() for _, losses in curves)
+    loss = float(max(lowest, min(mean, highest)))
+    rule = f"the baseline's mean final {target.kind} loss after {steps:,} steps ({baseline.label})"
+    return replace(target, loss=loss, rule=rule if loss == mean else f"{rule}, moved to within every seed's budgets")
+
+
 def _find_unit_budget(run: Run) -> int:
     """Return the steps of budget 1, or those of the longest finished budget if that one is missing."""
-    budgets = read_yaml(get_study_file(run))["budgets"]
+    study = read_yaml(get_study_file(run))
+    settings = study.get("base", {}) | study.get("methods", {}).get(run.scenario.get("label"), {})
     finished = {len(one.steps["step"]) for one in run.budgets}
-    units = [steps for steps in finished if finished <= {round(budget * steps) for budget in budgets}]
-    return max(units or finished)
+    return int(settings["steps"]) if settings.get("steps") in finished else max(finished)
 
 
 def _accumulate_tokens(comparison: Comparison) -> dict[Run, Column]:
@@ -163,7 +173,9 @@ def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit:
     for run in method.runs:
         needed = value_at_targets(run.steps, tokens[run], np.array([target.loss]), target.curve)[0]
         by_seed[run.seed] = float(needed / unit)
-        limits.append(min(needed, tokens[run][-1]) / unit)
+        # No number of tokens would have helped a run that diverged, so its early end must not look like an advantage.
+        tried = max(own[-1] for own in tokens.values()) if run.diverged else tokens[run][-1]
+        limits.append(min(needed, tried) / unit)
     limit = geometric_mean(limits)
     if math.inf in by_seed.values():
         return TokenMultiplier(math.inf, by_seed, _get_source(method), "lower", limit)

@@ -36,7 +36,7 @@ def test_curves_count_the_global_batch_and_average_seeds_geometrically(write_met
 
 
 def test_budgets_are_measured_at_the_mean_loss_of_budget_one(write_method, tmp_path):
-    (tmp_path / "study.yaml").write_text("budgets: [0.5, 1, 2]")
+    (tmp_path / "study.yaml").write_text("{budgets: [0.5, 1, 2], base: {steps: 100}}")
     rates = {"adamw": [0.019, 0.021], "lion": [0.012, 0.012], "muon": [0.1, 0.1], "sgd": [0.001, 0.012]}
     for label, own in rates.items():
         write_method(label, own, (50, 100, 200))
@@ -44,14 +44,40 @@ def test_budgets_are_measured_at_the_mean_loss_of_budget_one(write_method, tmp_p
     goal = (loss(100, 0.019) + loss(100, 0.021)) / 2
     assert choose_reference(comparison)[0].loss == pytest.approx(goal)
     between = 1 + (loss(100, 0.012) - goal) / (loss(100, 0.012) - loss(200, 0.012))
+    slower = 1 + (loss(100, 0.019) - goal) / (loss(100, 0.019) - loss(200, 0.019))
+    faster = 1 - 0.5 * (goal - loss(100, 0.021)) / (loss(50, 0.021) - loss(100, 0.021))
+    baseline = math.sqrt(slower * faster)
     measured = measure_token_multipliers(comparison)
     assert {label: (one.value, one.bound, one.limit) for label, one in measured.items()} == {
         "adamw": (1, None, None),
-        "lion": (pytest.approx(between), None, None),
-        "muon": (pytest.approx(0.5), "upper", pytest.approx(0.5)),
-        "sgd": (math.inf, "lower", pytest.approx(math.sqrt(2 * between))),
+        "lion": (pytest.approx(between / baseline), None, None),
+        "muon": (pytest.approx(0.5 / baseline), "upper", pytest.approx(0.5 / baseline)),
+        "sgd": (math.inf, "lower", pytest.approx(math.sqrt(2 * between) / baseline)),
     }
     assert {one.source for one in measured.values()} == {"budgets"}
+
+
+@pytest.mark.parametrize(
+    ("finished", "rates"), [((50, 100, 200), (0.015, 0.025)), ((50, 100), (0.015,)), ((100, 200), (0.025,))]
+)
+def test_a_copy_of_the_baseline_needs_as_many_tokens(write_method, tmp_path, finished, rates):
+    (tmp_path / "study.yaml").write_text("{budgets: [0.5, 1, 2], base: {steps: 50}, methods: {adamw: {steps: 100}}}")
+    for label in ("adamw", "lion"):
+        write_method(label, [0.015, 0.025], finished)
+    comparison = compare([tmp_path])
+    copy = measure_token_multipliers(comparison)["lion"]
+    assert (copy.value, copy.bound) == (pytest.approx(1), None)
+    target, _ = choose_reference(comparison)
+    assert target.loss == pytest.approx(sum(loss(100, rate) for rate in rates) / len(rates))
+    assert ("moved" in target.rule) == (len(rates) == 1)
+
+
+def test_a_method_that_diverges_early_needs_more_than_the_longest_run(write_method, write_run, tmp_path):
+    write_method("adamw", [0.02])
+    settings = {"label": "sgd", "seed": 0, "workload.batch": 1}
+    write_run("runs/sgd", optimizer="sgd", steps=100, cut=10, status="diverged", settings=settings)
+    diverged = measure_token_multipliers(compare([tmp_path], loss(50, 0.02)))["sgd"]
+    assert (diverged.bound, diverged.limit) == ("lower", pytest.approx(2))
 
 
 def test_a_target_takes_precedence_if_the_baseline_reaches_it(write_method, tmp_path):
