@@ -256,7 +256,7 @@ class Study(Sequence[Run]):
 
         The columns are ``method``, ``seed``, ``bandwidth`` (bit/s; the run's own and its retimings'), ``target`` and
         the simulated ``seconds``, which are NaN if the run misses the target. One site alone may be faster than any
-        of these runs; see :meth:`fastest`.
+        of these runs; see :meth:`fastest`. Each size or rung has its own default target, and a column ``rung``.
 
         Args:
             target: a loss, a metric as in ``"accuracy=0.9"``, or several. Defaults to the target of a report.

@@ -13,6 +13,7 @@ from simdist.results.compare.assumptions import split_request
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import time_to_loss
 from simdist.results.compare.margins import Margin, export_margin
+from simdist.results.compare.rungs import split_rungs
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import list_winners
 from simdist.results.io.run_reader import Run, align_runs
@@ -28,6 +29,17 @@ def tabulate_target_times(
     runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]], given: Collection[str]
 ) -> DataFrame:
     """Return the table of :meth:`simdist.Study.time_to_target`, given the retimed grid and the keys that stay."""
+    rows = [
+        row | {"method": f"{row['method']}, {rung.label}", "rung": rung.label}
+        for rung in split_rungs(runs)
+        for row in _list_target_times(rung.runs, targets, retime, given)
+    ]
+    return frame_from_rows(rows or _list_target_times(runs, targets, retime, given))
+
+
+def _list_target_times(
+    runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]], given: Collection[str]
+) -> list[dict[str, Any]]:
     runs = align_runs(runs)
     stored = {rate for run in runs for rate in (run.bandwidth, *(one.bandwidth for one in run.retimed))}
     simulator = RunSimulator()
@@ -51,7 +63,7 @@ def tabulate_target_times(
                             "seconds": math.nan if seconds is None else seconds,
                         }
                     )
-    return frame_from_rows(rows)
+    return rows
 
 
 def tabulate_fastest(comparison: Comparison) -> DataFrame:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from itertools import combinations
 from typing import Any
 
 from simdist.errors import InputError
@@ -60,6 +61,7 @@ def expand_rungs(study: StudySettings) -> list[RungStudy]:
         name = folder_name(to_plain_data(rung, KINDS)) if rung else "base"
         try:
             changes, notes = _scale_methods(study, originals, sizes, rung)
+            _check_methods_stay_distinct(originals, changes)
             for label in originals:
                 if tuned := sorted(changes[label].keys() & tuning.grids(label).keys()):
                     raise InputError(f"{tuned[0]} is both tuned and set by the rung; expected only one of them")
@@ -134,6 +136,16 @@ def _assign_settings(
         if others := [label for label in originals if label not in taking]:
             notes.append(f"{key} does not apply to the methods that lack it or set their own: {', '.join(others)}")
     return changes, notes
+
+
+def _check_methods_stay_distinct(originals: Mapping[str, Scenario], changes: Mapping[str, dict[str, Any]]) -> None:
+    """Raise InputError if a rung's ``changes`` replace the only settings in which two methods differ."""
+    unnamed = {"label": None, "name": None}
+    before = {label: scenario.to_dict() | unnamed for label, scenario in originals.items()}
+    after = {label: override(scenario, changes[label]).to_dict() | unnamed for label, scenario in originals.items()}
+    for one, other in combinations(originals, 2):
+        if after[one] == after[other] and before[one] != before[other]:
+            raise InputError(f"got equal settings for {one} and {other}; expected a rung that keeps their difference")
 
 
 def _get_setting(scenario: Scenario, key: str) -> dict[str, Any]:

@@ -108,6 +108,11 @@ def test_a_method_that_lacks_a_setting_or_has_its_own_stays_as_it_is():
     [
         ([{"mesh.replicas": 3}], {}, "workload.batch: got 4.*multiple of 3"),
         ([{"workload.rwos": 3}], {}, "rwos"),
+        (
+            [{"schedule.every": 8}],
+            {"methods": {f"H={every}": {"schedule": {"name": "diloco", "every": every}} for every in (2, 4)}},
+            "H=2 and H=4",
+        ),
         ([{}, {"workload.rows": 10}], {}, "base and rows=10"),
         ([{"optimizer.lr": 1}], {"tuning": {"over": {"optimizer.lr": [1, 2]}}}, "optimizer.lr"),
         ([{"workload.rows": 20}], {"tuning": {"over": {"steps": [40, 80]}}}, "rungs.*steps"),

@@ -90,14 +90,19 @@ def _build_rungs(groups: Sequence[Sequence[Run]], keys: Sequence[str], folders: 
         return []
     varied = _find_varied_settings(groups, keys)
     sizes = [group[0].summary.get(SIZE) for group in groups]
+    # The size stands for the workload's settings, except for those that tell two rungs of one size apart.
+    kept = [
+        key
+        for key, values in varied.items()
+        if not key.startswith("workload.") or _count_distinct([*zip(sizes, values, strict=True)]) > len({*sizes})
+    ]
     rungs = []
     for index, (runs, folder) in enumerate(zip(groups, folders, strict=True)):
         position = {key: values[index] for key, values in varied.items()}
         label = ", ".join(format_setting(key, value) or f"no {key}" for key, value in position.items())
         label = label or (folder.name if folder else f"{sizes[index]:,} parameters")
         if len({*sizes}) > 1:
-            others = {key: value for key, value in position.items() if not key.startswith("workload.")}
-            position = {SIZE: sizes[index], **others}
+            position = {SIZE: sizes[index]} | {key: position[key] for key in kept}
         name = folder.name if folder else re.sub(r"[^\w.]+", "-", label)[:100].strip(".-")
         rungs.append(Rung(label, name, position, runs, folder))
     return sorted(rungs, key=lambda rung: [_make_sortable(value) for value in rung.position.values()])

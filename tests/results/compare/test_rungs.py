@@ -10,9 +10,11 @@ import simdist
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
-from simdist.results.compare.rungs import SIZE, Rung, list_series
+from simdist.results.compare.rungs import SIZE, Rung, list_series, split_rungs
+from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.ladder import draw_ladder, plot_multipliers
 from simdist.results.figures.style import line_styles
+from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import build_report_data, write_report
 from simdist.studies.comparison import build_comparison
 from tests.runs.resumed_runs import keep_figures
@@ -54,6 +56,22 @@ def test_each_size_has_the_conclusion_of_its_own_runs(write_sizes, tmp_path):
     results = simdist.load(tmp_path)
     assert results.fastest()[["rung", "method"]].values.tolist() == [["width 8", "AdamW"], ["width 16", "Dion"]]
     assert {*results.methods["method"]} == {f"{label}, width {width}" for width in RATES for label in RATES[width]}
+    times = results.time_to_target()
+    assert {*times["method"]} == {*results.methods["method"]}
+
+
+def test_each_size_is_timed_to_its_own_target(write_sizes, tmp_path):
+    write_sizes({8: {"AdamW": 0.01, "Dion": 0.02}, 16: {"AdamW": 0.02, "Dion": 0.04}})
+    times = simdist.load(tmp_path).time_to_target()
+    for width in (8, 16):
+        alone = simdist.load(*sorted(tmp_path.glob(f"*-{width}"))).time_to_target()
+        assert [*times[times["rung"] == f"width {width}"]["seconds"]] == [*alone["seconds"]]
+
+
+@pytest.mark.parametrize(("largest", "keys"), [(32, [SIZE]), (16, [SIZE, "workload.width"])])
+def test_a_setting_that_tells_rungs_of_one_size_apart_is_not_taken_for_the_size(write_sizes, tmp_path, largest, keys):
+    write_sizes({**RATES, 32: RATES[16]}, parameters=lambda width: min(width, largest))
+    assert [[*rung.position] for rung in split_rungs(find_runs([tmp_path]))] == [keys] * 3
 
 
 def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
