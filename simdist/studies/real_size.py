@@ -15,6 +15,7 @@ from simdist.files.import_trust import UntrustedCodeError, block_scenario_import
 from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import compare_plans
 from simdist.results.compare.comparison import Comparison
@@ -31,6 +32,7 @@ from simdist.results.compare.token_multipliers import (
     measure_token_multipliers,
 )
 from simdist.results.compare.warnings import list_caveats, list_compute_caveats
+from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
 from simdist.runs.site_specs import parse_link
 from simdist.runs.sites import SiteLayout
@@ -79,7 +81,8 @@ def compare_at_size(
         InputError: if the multipliers cannot be measured, ``given`` would change a method, a method needs code that
             is not trusted, or none can be planned.
     """
-    if changed := [key for key in given if is_declared([key], BASELINE)]:
+    lossy = [f"wire.{kind}" for kind, name in cluster.codecs.items() if kind != "params" and not is_wide_cast(name)]
+    if changed := [key for key in flatten_config(given) if is_declared([key], [*BASELINE, "privacy", *lossy])]:
         raise InputError(
             f"{changed[0]}: got a setting of the methods, whose multipliers hold only for the study's own; expected "
             "settings of the model and cluster: change the method in the study, and run that again"
@@ -101,6 +104,13 @@ def compare_at_size(
     differing = _list_differing(*(select_method_settings(run.scenario) for run in runs.values()))
     others = [key for key in differing if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)]
     notes = [f"The study's methods differ in {join_words(others, limit=4)}, which their plans do not."] * bool(others)
+    for label, run in runs.items():
+        planned = methods[label]["accumulate"] / carry_settings(run.scenario, cluster, 1)["accumulate"]
+        if not math.isclose(planned, batches[label] / smallest):
+            notes.append(
+                f"{quote_label(label)} was trained at {batches[label] / smallest:.3g}× the smallest global batch, but "
+                f"is planned at {planned:.3g}×, in whole micro-batches. A larger --set accumulate=N comes closer."
+            )
     return _add_study(comparison, study, {label: label for label in runs}, cluster, notes)
 
 
@@ -120,7 +130,8 @@ def carry_settings(scenario: Mapping[str, Any], cluster: Scenario, batch_factor:
     """Return the overrides that give ``cluster`` a scenario's method, at ``batch_factor`` times its global batch."""
     settings = {key: scenario[key] for key in METHOD_KEYS if scenario.get(key) is not None}
     settings |= {f"wire.{kind}": codec for kind, codec in settings.pop("wire", {}).items() if codec is not None}
-    if scenario.get("mesh", {}).get("stages", 1) > 1:
+    mesh = scenario.get("mesh", {})
+    if mesh.get("stages", 1) > 1 and mesh.get("replicas", 1) == 1:  # otherwise, the replicas are the sites
         settings |= describe_pipeline(cluster)
     return settings | {"accumulate": round(batch_factor * settings.get("accumulate", cluster.accumulate))}
 

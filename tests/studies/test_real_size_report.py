@@ -1,6 +1,7 @@
 """A study's report at real size equals a hand calculation, and its methods get the plans of a ranking's rows."""
 
 import json
+import re
 from pathlib import Path
 from typing import Literal
 
@@ -18,7 +19,7 @@ from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
-from simdist.studies.real_size import complete_link
+from simdist.studies.real_size import carry_settings, complete_link
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture
@@ -157,9 +158,27 @@ def test_the_command_loads_a_users_class_only_with_trust(call, folder, compariso
 
 
 @pytest.mark.slow
-def test_settings_that_would_change_a_method_are_rejected(study):
-    with pytest.raises(InputError, match=r"optimizer\.lr"):
-        study.at_size(MODEL, {**SMALL, "optimizer.lr": 0.1}, **CLUSTER)
+@pytest.mark.parametrize(("key", "value"), [("optimizer.lr", 0.1), ("wire.outer", "sign"), ("wire", {"grads": "int8"})])
+def test_settings_that_would_change_a_method_are_rejected(study, key, value):
+    with pytest.raises(InputError, match=f"^{key}.*multipliers"):
+        study.at_size(MODEL, {**SMALL, key: value}, **CLUSTER)
+
+
+@pytest.mark.parametrize(("accumulate", "expected"), [(1, [["1.5×", "2×"]]), (2, [])])
+@pytest.mark.sample(1)
+def test_a_rounded_ratio_of_batches_is_stated(tmp_path, accumulate, expected):
+    base = {"steps": 4, "workload": {"name": "teacher"}, "optimizer": {"name": "sgd", "lr": 0.02}}
+    methods = {"Small": {"workload.batch": 8}, "Large": {"workload.batch": 12}}
+    runs = simdist.study(simdist.StudySettings(base=base, methods=methods, seeds=(0,)), out=tmp_path, progress=False)
+    settings = {**SMALL, "accumulate": accumulate, "wire.grads": "bf16", "wire.params": "int8"}
+    notes = runs.at_size(MODEL, settings, sites=1, gpus_per_site=2).notes
+    assert [re.findall(r"[\d.]+×", note) for note in notes if "accumulate=N" in note] == expected
+
+
+@pytest.mark.parametrize(("replicas", "stages", "expected"), [(1, 2, 2), (2, 2, None), (1, 1, None)])
+def test_only_a_pipeline_without_replicas_crosses_the_sites(replicas, stages, expected):
+    [cluster] = build_plan_scenarios(MODEL, SMALL, {}, SiteLayout(**CLUSTER)).values()
+    assert carry_settings({"mesh": {"replicas": replicas, "stages": stages}}, cluster, 1).get("mesh.stages") == expected
 
 
 @pytest.mark.slow
