@@ -320,9 +320,9 @@ class Cast(Codec):
     """Base class for codecs that only change the dtype.
 
     Attributes:
-        accumulate: The dtype in which sums are accumulated. ``run`` uses the run's dtype, like an all-to-all followed
-            by local sums. ``wire`` rounds to the dtype being sent after every addition, like a native low-precision
-            reduction. Additions follow a pairwise tree over the ranks; a ring would round differently.
+        accumulate: The precision of the additions in an all-reduce or reduce-scatter. The value ``run`` adds in the
+            model's dtype, like an all-to-all followed by local sums. The value ``wire`` rounds to the sent dtype after
+            every addition. Additions follow a pairwise tree over the ranks; a ring would round differently.
     """
 
     accumulate: Literal["run", "wire"] = "run"

@@ -332,7 +332,8 @@ class UnequalCollective:
 class LocalGroups:
     """Starts collectives on behalf of the ranks that this OS process simulates.
 
-    ``local`` lists those ranks. OS process p simulates ``blocks[p]`` on the host ``machines[p]``; this one is ``me``.
+    The constructor takes those ranks as ``local``, and this process's index as ``me``. Its arguments ``blocks`` and
+    ``machines`` give the ranks and the host of every process.
     """
 
     def __init__(

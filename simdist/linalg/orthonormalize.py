@@ -1,4 +1,4 @@
-"""Orthonormalization kernels: a QR that preserves zeros, and a Cholesky QR that drops dependent columns.
+"""Orthonormalization kernels: a QR that maps a zero matrix to zero, and a Cholesky QR that zeroes dependent columns.
 
 All functions accept any leading batch dimensions, and matrices in a batch never affect each other.
 """

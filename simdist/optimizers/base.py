@@ -144,9 +144,9 @@ class Rule(Settings, ABC):
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return k such that the number of same-shape parameters that are updated as one batch must be a multiple of k.
+        """Return the number by which the size of a batch of same-shape parameters must be divisible.
 
-        Batches are padded with zero tensors. For example, k is 8 if 8 ranks must each orthonormalize as many matrices.
+        For example, it is 8 if 8 ranks divide the matrices evenly. Batches are padded to that with zero tensors.
         """
         return 1
 

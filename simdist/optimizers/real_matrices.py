@@ -53,10 +53,10 @@ async def average_products(
 async def gather_from_replicas(
     owned: Tensor, count: int, worker: Worker, part: str, wire: Wire | None = None
 ) -> Tensor:
-    """All-gather a batch of matrices over replicas, each of which holds a part ``owned``, ``[..., k, rows, cols]``.
+    """All-gather the k matrices that each replica has in ``owned``, and return ``[..., replicas * k, rows, cols]``.
 
-    Only the first ``count`` matrices of the result are sent, and the rest are zero padding. ``part`` names the transfer
-    in the logs, and ``wire`` selects its encoding.
+    The matrices from index ``count`` on are zero padding, which is returned but costs no bytes. ``part`` names the
+    transfer in the logs, and ``wire`` selects its encoding.
     """
     replicas = worker.mesh.replicas
     each = owned.shape[-3]

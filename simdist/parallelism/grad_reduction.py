@@ -1,9 +1,9 @@
 """Gradient reduction: one flat buffer per FSDP unit, or tensor by tensor with compression or robust aggregation.
 
-As in HSDP, gradients are reduced over shards first and then over replicas. A parameter without a compressor or robust
-aggregator, or whose optimizer synchronizes the replicas itself, takes the uncompressed path in
-:class:`simdist.parallelism.layout.Layout`. An aggregator that compares the replicas' whole gradients, such as Krum,
-receives the gradients of all units in one call.
+As in HSDP, gradients are reduced over shards first and then over replicas. By default,
+:class:`simdist.parallelism.layout.Layout` reduces the flat buffers. Gradients with a compressor or robust aggregator
+are reduced here instead, unless their optimizer synchronizes the replicas itself. An aggregator that compares the
+replicas' whole gradients, such as Krum, receives the gradients of all units in one call.
 """
 
 from __future__ import annotations

@@ -270,8 +270,8 @@ class Sweep(Settings):
         methods: the methods to compare, each a label with overrides by dotted key, such as ``{"sign": {"wire.grads":
             "sign", "optimizer.lr": 0.001}}``. Each is combined with every combination of the values in ``over``.
         over: lists of values to sweep, by dotted key, such as ``{"optimizer.lr": [0.01, 0.02]}``.
-        fixed: overrides by dotted key that are applied to every run together with those of ``over``, such as one
-            learning rate for all swept optimizers, or one optimizer for all swept learning rates.
+        fixed: overrides by dotted key for every run. Unlike a value in ``base``, a fixed ``optimizer.lr`` also applies
+            when ``over`` replaces the whole optimizer.
         name: part of the output folder's name.
     """
 
