@@ -109,7 +109,6 @@ class FlopCounter(EagerDispatchMode):
     def __enter__(self) -> FlopCounter:
         # The mode is re-entered while an operation is decomposed.
         if self._depth == 0:
-            self._contexts = ExitStack()
             self._contexts.enter_context(self._untraced)
             self._contexts.enter_context(as_written())
         self._depth += 1
@@ -149,12 +148,15 @@ class FlopCounter(EagerDispatchMode):
             self.moved[owner] += _total_bytes((args, kwargs, out))
         if formula is not zero_flops:
             try:
-                flops = self._flops(func, formula, args, kwargs, out)
+                operation = make_operation(func, args, kwargs, out)
+                name = get_formula_name(func)
+                flops = formula(operation)
+                if self._count_recompute and name in RECOMPUTE_FORMULAS:
+                    flops += RECOMPUTE_FORMULAS[name](operation)
                 self.by_owner[owner] += flops
-                if self._is_saved(get_formula_name(func), owner):
+                if self._is_saved(name, owner):
                     self.spared[owner] += flops
                 if flops and not (computes_gradient() or self._in_attention):
-                    operation = make_operation(func, args, kwargs, out)
                     self._latest = self._operators[owner]
                     self._latest.append(describe_call(func, operation, flops))
             except Exception:  # the formula does not support these arguments, such as nested tensors
@@ -208,11 +210,6 @@ class FlopCounter(EagerDispatchMode):
             self._matmul_counts[owner] += 1
             return self._matmul_counts[owner] % 2 == 1
         return name.removeprefix("simdist::").startswith("_scaled_dot_product")
-
-    def _flops(self, func: Any, formula: Formula, args: Any, kwargs: Any, out: Any) -> float:
-        op = make_operation(func, args, kwargs, out)
-        again = RECOMPUTE_FORMULAS.get(get_formula_name(func)) if self._count_recompute else None
-        return formula(op) + (again(op) if again is not None else 0.0)
 
     def note(self, name: str, size: float, flops: float | None = None) -> None:
         """Record work that bypasses PyTorch's dispatcher: ``size`` bytes moved and ``flops`` (None if unknown)."""

@@ -41,13 +41,11 @@ def _matrix(op: Operation, name: str) -> tuple[Tensor, int, int, int]:
 
 
 def _qr(op: Operation) -> float:
-    x, count, m, n = _matrix(op, "A")
-    return _scale_for_dtype(count * count_qr(m, n, op.arguments.get("mode", "reduced")), x)
+    return _factorization(op, "A", lambda m, n: count_qr(m, n, op.arguments.get("mode", "reduced")))
 
 
 def _householder_product(op: Operation) -> float:
-    x, count, m, n = _matrix(op, "input")
-    return _scale_for_dtype(count * count_orgqr(m, n, op.arguments["tau"].shape[-1]), x)
+    return _factorization(op, "input", lambda m, n: count_orgqr(m, n, op.arguments["tau"].shape[-1]))
 
 
 def _ormqr(op: Operation) -> float:
@@ -59,22 +57,17 @@ def _ormqr(op: Operation) -> float:
 
 
 def _svd(op: Operation) -> float:
-    x, count, m, n = _matrix(op, "A")
-    given = op.arguments
-    return _scale_for_dtype(
-        count * count_svd(m, n, given.get("full_matrices", False), given.get("compute_uv", True)), x
-    )
+    full_matrices = op.arguments.get("full_matrices", False)
+    return _factorization(op, "A", lambda m, n: count_svd(m, n, full_matrices, op.arguments.get("compute_uv", True)))
 
 
 def _pseudoinverse(op: Operation) -> float:
     """Return the FLOPs of a pseudoinverse: an SVD followed by a matmul of the singular vectors."""
-    x, count, m, n = _matrix(op, "self")
-    return _scale_for_dtype(count * (count_svd(m, n, False, True) + 2.0 * m * n * min(m, n)), x)
+    return _factorization(op, "self", lambda m, n: count_svd(m, n, False, True) + 2.0 * m * n * min(m, n))
 
 
 def _eigh(op: Operation) -> float:
-    x, count, _, n = _matrix(op, "A")
-    return _scale_for_dtype(count * count_eigh(n, op.arguments.get("compute_v", True)), x)
+    return _factorization(op, "A", lambda m, n: count_eigh(n, op.arguments.get("compute_v", True)))
 
 
 def _least_squares(op: Operation) -> float:

@@ -115,12 +115,8 @@ def _trilinear(op: Operation) -> float:
 def _distances(op: Operation) -> float:
     """Return the FLOPs of ``cdist`` as for the equivalent matmul: one multiply-add per pair of points and dimension."""
     a, b = op.arguments["x1"], op.arguments["x2"]
-    return multiply_adds(_pairs(a, b) * a.shape[-1], a)
-
-
-def _pairs(a: Tensor, b: Tensor) -> int:
     stacks = shape_numel(torch.broadcast_shapes(a.shape[:-2], b.shape[:-2]))
-    return stacks * a.shape[-2] * b.shape[-2]
+    return multiply_adds(stacks * a.shape[-2] * b.shape[-2] * a.shape[-1], a)
 
 
 def _pairwise_distances(op: Operation) -> float:

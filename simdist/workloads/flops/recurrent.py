@@ -82,18 +82,12 @@ def _layers(op: Operation) -> tuple[int, list[list[_Direction]]]:
         # Order: w_ih, w_hh, two optional biases, optional projection.
         projection = tensors[-1] if per_direction in (3, 5) else None
         wants = [wants_weights and op.is_grad_needed(1 + start + index) for index in range(per_direction)]
-        is_reverse = directions == 2 and len(layers) > 0 and len(layers[-1]) == 1
-        direction = _Direction(
-            sizes[-1] if is_reverse else sizes[0],
-            tensors[0],
-            tensors[1],
-            projection,
-            (wants[0], wants[1], wants[-1], any(wants)),
-        )
-        if is_reverse:
-            layers[-1].append(direction)
-        else:
-            layers.append([direction])
+        is_reverse = start // per_direction % directions == 1
+        if not is_reverse:
+            layers.append([])
+        first = sizes[-1] if is_reverse else sizes[0]
+        flags = wants[0], wants[1], wants[-1], any(wants)
+        layers[-1].append(_Direction(first, tensors[0], tensors[1], projection, flags))
     return x.numel() // x.shape[-1], layers
 
 

@@ -103,18 +103,8 @@ _FACTORIES_AND_RANDOM = """
     sample_dirichlet sobol_engine_draw sobol_engine_ff sobol_engine_initialize_state sobol_engine_scramble
     standard_gamma uniform zero zeros zeros_like
 """
-ZERO_FLOP_NAMES = frozenset(
-    "".join(
-        (
-            _ELEMENTWISE,
-            _REDUCTIONS_AND_SORTS,
-            _SOFTMAX_NORMS_LOSSES,
-            _DATA_MOVEMENT,
-            _LOOKUPS,
-            _FACTORIES_AND_RANDOM,
-        )
-    ).split()
-)
+_GROUPS = (_ELEMENTWISE, _REDUCTIONS_AND_SORTS, _SOFTMAX_NORMS_LOSSES, _DATA_MOVEMENT, _LOOKUPS, _FACTORIES_AND_RANDOM)
+ZERO_FLOP_NAMES = frozenset(name for group in _GROUPS for name in group.split())
 
 
 def is_zero_flop_op(func: Any) -> bool:
