@@ -124,13 +124,8 @@ def _note_unparsed(members: Iterable[FileEntry], spec: str, format: str) -> tupl
 
 def _read_single_file(member: FileEntry, spec: str, format: str, field: str, index: RowIndex | None) -> CorpusData:
     try:
-        has_npy_suffix = format == "auto" and member.path.suffix.lower() == ".npy"
-        if (
-            format in RAW_FORMATS
-            or format == "tokens"
-            or has_npy_suffix
-            or (format == "auto" and is_token_file(member.path))
-        ):
+        detects_tokens = format == "auto" and (member.path.suffix.lower() == ".npy" or is_token_file(member.path))
+        if format in RAW_FORMATS or format == "tokens" or detects_tokens:
             tokens = read_raw_tokens(member.path, format) if format in RAW_FORMATS else read_tokens(member.path)
             return CorpusData(tokens, None, "tokens", _note_unused_validation(member, spec))
         rows = has_rows(member.path, format, field, whole=False)

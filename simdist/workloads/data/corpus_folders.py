@@ -76,7 +76,8 @@ def read_listing(
             listing.skipped.add(f"unreadable: {error.strerror}", member.name)
     check_saved_once([entry.member.name for entry in rows], spec)
     if rows and format == "auto":
-        texts = _skip_metadata(texts, rows, spec, listing.skipped)
+        _skip_metadata(texts, rows, spec, listing.skipped)
+        texts = []
     texts += rows
     if format == "auto" and texts and possible_data:
         _check_skipped_data(listing, spec, possible_data, sum(len(entry.data) for entry in texts), rows=bool(rows))
@@ -101,9 +102,7 @@ def check_saved_once(names: list[str], spec: str) -> None:
                 )
 
 
-def _skip_metadata(
-    texts: list[LoadedFile], rows: list[LoadedFile], spec: str, left_out: SkippedFiles
-) -> list[LoadedFile]:
+def _skip_metadata(texts: list[LoadedFile], rows: list[LoadedFile], spec: str, left_out: SkippedFiles) -> None:
     """Skip the metadata files that accompany tabular files, such as ``dataset_info.json`` and a README.
 
     Raises:
@@ -116,7 +115,6 @@ def _skip_metadata(
                 f"({entry.member.name}, ...); expected workload.format: rows or text to choose between them"
             )
         left_out.add("metadata of tabular files", entry.member.name)
-    return []
 
 
 def _check_skipped_data(listing: FileListing, spec: str, possible_data: SkippedFiles, read: int, rows: bool) -> None:

@@ -238,12 +238,10 @@ class DatasetBatches:
         self._generators = UserGenerators(self._items, self._collate)
         if self._collate is default_collate:
             return
-        groups = [sample[start : start + self._batch] for start in range(0, len(sample), self._batch)]
-        full_groups = [group for group in groups if len(group) == self._batch] or [
-            (sample * self._batch)[: self._batch]
-        ]
-        batches = [_serialize(self._batch_of(group, self._check_keys(group))) for group in full_groups]
-        for group, seen in reversed([*zip(full_groups, batches, strict=True)]):
+        starts = range(0, len(sample) - self._batch + 1, self._batch)
+        groups = [sample[start : start + self._batch] for start in starts] or [(sample * self._batch)[: self._batch]]
+        batches = [_serialize(self._batch_of(group, self._check_keys(group))) for group in groups]
+        for group, seen in reversed([*zip(groups, batches, strict=True)]):
             if _serialize(self._batch_of(group, self._check_keys(group))) != seen:
                 raise self._nondeterminism_error("the collated batch differs between two loads with the same seed")
 

@@ -75,11 +75,7 @@ class RecordBatches:
         self._encoded: dict[int, EncodedRecord] = {}
         chats = [record.example for record in self.records if isinstance(record.example, Conversation)]
         self.tokenizer: Any = open_tokenizer() if chats else None
-        if (
-            self.tokenizer is not None
-            and self.tokenizer.chat_template is None
-            and not all(chat.plain for chat in chats)
-        ):
+        if not all(chat.plain for chat in chats) and self.tokenizer.chat_template is None:
             self.tokenizer.chat_template = DEFAULT_TEMPLATE
             self.notes += ("the tokenizer has no chat template, so messages become lines of 'role: content'",)
         self._training, held_out = _split(records, validation_batches)

@@ -53,7 +53,6 @@ def assign_items(
     """
     key = hashlib.sha256(f"{seed if partition.seed is None else partition.seed}/partition".encode()).digest()
     rng = np.random.RandomState(np.frombuffer(key, "<u4"))
-    notes: tuple[str, ...] = ()
     if groups is None:
         _check_enough(partition, len(weights), "documents or examples", count)
         owners = _deal(weights, count, rng)
@@ -68,17 +67,16 @@ def assign_items(
             )
         owners = _draw_dirichlet(weights, groups.codes, count, partition.alpha, rng)
         if filled := _top_up(owners, weights, groups.codes, count, window + MIN_EXAMPLES - 1):
-            notes = (
-                (
-                    f"workload.partition: alpha {partition.alpha:g} left {filled} of {count} data shards with fewer "
-                    f"than {MIN_EXAMPLES} examples, so they were topped up from the largest shards"
-                ),
+            note = (
+                f"workload.partition: alpha {partition.alpha:g} left {filled} of {count} data shards with fewer "
+                f"than {MIN_EXAMPLES} examples, so they were topped up from the largest shards"
             )
+            return owners, (note,)
     else:
         _, codes = np.unique(groups.codes, return_inverse=True)
         _check_enough(partition, int(codes.max()) + 1, f"values of {groups.by!r}", count)
         owners = _deal(np.bincount(codes, weights).astype(np.int64), count, rng)[codes]
-    return owners, notes
+    return owners, ()
 
 
 def _check_enough(partition: Partition, found: int, what: str, count: int) -> None:
