@@ -81,19 +81,15 @@ def _cast_parameters(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
 @contextmanager
 def _checkpointed(module: nn.Module, units: Sequence[str], checkpointing: Checkpointing) -> Iterator[None]:
     """Temporarily apply activation checkpointing to the ``forward`` method of each FSDP unit."""
-    changed: list[tuple[nn.Module, Any]] = []
-    try:
+    with ExitStack() as restore:
         for name in units:
             unit: Any = module.get_submodule(name)
-            changed.append((unit, vars(unit).get("forward")))
+            if "forward" in vars(unit):
+                restore.callback(setattr, unit, "forward", unit.forward)
+            else:
+                restore.callback(delattr, unit, "forward")
             unit.forward = with_checkpointing(with_fused_kernels(unit.forward), checkpointing)
         yield
-    finally:
-        for unit, original in changed[::-1]:
-            if original is None:
-                del unit.forward
-            else:
-                unit.forward = original
 
 
 class _PartMemoryTracker(LiveMemoryTracker):

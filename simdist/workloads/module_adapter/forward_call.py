@@ -38,7 +38,7 @@ class LossCaller:
         to_arguments: Callable[[Any], Any] | None = None,
     ) -> None:
         self._to_arguments = to_arguments
-        self._module, self._model, self._path, self.target = module, model, loss, target
+        self._model, self._path, self.target = model, loss, target
         self.function = None if loss is None else _resolve_loss(loss)
 
     def loss(self, called: Callable[..., Any], batch: Any) -> Tensor:

@@ -78,13 +78,11 @@ def measure_units(
         passes += [_measure_pass(module, loss, params, names) for loss in losses[1:]]
     calls = merge_sequences([item.calls for item in passes])
     uncalled = [name for name in names if name not in calls]
-    used = (
-        set[str]().union(*(_find_used_submodules(module, uncalled, loss) for loss in losses[: len(passes)]))
-        if uncalled
-        else set()
-    )
-
-    units = [name for name in names if name in calls or name not in used]
+    used: set[str] = set()
+    if uncalled:
+        for loss in losses[: len(passes)]:
+            used |= _find_used_submodules(module, uncalled, loss)
+    units = [name for name in names if name not in used]
     members: dict[str, list[ParamSpec]] = {name: [] for name in (ROOT, *units)}
     for spec in specs:
         members[unit_of(spec.name, units)].append(spec)

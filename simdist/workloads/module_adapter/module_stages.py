@@ -64,10 +64,8 @@ class SplitModule:
 
     def _run(self, index: int, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch) -> StagePass:
         graph = self._latest = self._forward(index, params, buffers, inputs, micro)
-        after, load_number = (
-            self._task.collect_buffers(params, buffers, f"in step {micro.draw.step}"),
-            graph.load_number,
-        )
+        after = self._task.collect_buffers(params, buffers, f"in step {micro.draw.step}")
+        load_number = graph.load_number
 
         def backward(output_grads: Tensors) -> tuple[Tensors, Params]:
             kept = self._latest if self._values.load_count == load_number else None

@@ -48,8 +48,9 @@ class ModuleStateLoader:
         ``buffers`` may also contain parameters that the forward pass modifies, under the same names as in ``params``.
         """
         self.load_count += 1
+        values = {name: buffers.get(name, x) for name, x in params.items()}
         with torch.no_grad():
-            for name, value in self.layout.to_module_params(_with_overrides(params, buffers)).items():
+            for name, value in self.layout.to_module_params(values).items():
                 param = self.layout.module_params[name]
                 self._cast(param, value.dtype)
                 if self._may_share and _can_share(param, value):
@@ -159,11 +160,6 @@ def _is_same_memory(one: Tensor, other: Tensor) -> bool:
     address = getattr(torch._C, "_data_address", id)
     large = one.is_cpu and other.is_cpu and one.numel() >= MIN_SHARED_ELEMENTS
     return large and len({(address(x), x.storage_offset(), x.stride()) for x in (one, other)}) == 1
-
-
-def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    overridden = buffers.keys() & params.keys()
-    return {**params, **{name: buffers[name] for name in overridden}} if overridden else params
 
 
 def _match_on_accelerator(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:

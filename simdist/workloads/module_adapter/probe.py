@@ -192,12 +192,11 @@ def _check_modified_params(values: ModuleStateLoader, passes: list[dict[str, Ten
     """
     names = {name for modified in passes for name in modified}
     for name in names:
-        if values.layout.module_params[name].requires_grad and not values.layout.module_params[name].is_meta:
-            first = passes[0].get(name)
-            if first is None or any(
-                name not in modified or not bitwise_equal(modified[name], first) for modified in passes
-            ):
-                raise InputError(changed_parameter_message(name))
+        param = values.layout.module_params[name]
+        if param.is_meta or not param.requires_grad:
+            continue
+        if not all(name in modified and bitwise_equal(modified[name], passes[0][name]) for modified in passes):
+            raise InputError(changed_parameter_message(name))
     return {part for name in names for part in values.layout.parts[name]}
 
 
