@@ -231,17 +231,11 @@ def _units(settings: Digits, classes: int) -> tuple[tuple[Unit, ...], tuple[Forw
         root=True,
     )
     block = flops(h, h, to_input=True)
+    names = [f"blocks.{i}" for i in range(settings.depth)]
     blocks = (
-        Unit(
-            f"blocks.{i}",
-            (
-                ParamSpec(f"blocks.{i}.weight", (h, h), "matrix"),
-                ParamSpec(f"blocks.{i}.bias", (h,), "vector"),
-            ),
-            *block,
-        )
-        for i in range(settings.depth)
+        Unit(name, (ParamSpec(f"{name}.weight", (h, h), "matrix"), ParamSpec(f"{name}.bias", (h,), "vector")), *block)
+        for name in names
     )
-    between = [ForwardSegment(f"blocks.{i}", *block) for i in range(settings.depth)]
+    between = [ForwardSegment(name, *block) for name in names]
     around = ForwardSegment("root", *first, ends=False), ForwardSegment("root", *last, begins=False)
     return (root, *blocks), (around[0], *between, around[1])

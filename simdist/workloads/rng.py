@@ -93,9 +93,7 @@ def _states() -> list[object]:
     """Return the current states of the global torch, NumPy and ``random`` RNGs, as a list to compare with ``==``."""
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     numpy_state = _random.get_bit_generator().state["state"]
-    torch_states: list[object] = [
-        bytes(x.numpy()) for x in (torch.default_generator.get_state(), *(x.cpu() for x in cuda))
-    ]
+    torch_states = [bytes(x.cpu().numpy()) for x in (torch.default_generator.get_state(), *cuda)]
     return [*torch_states, numpy_state["key"].tobytes(), numpy_state["pos"], random.getstate()]
 
 
@@ -146,9 +144,8 @@ def _serialize_state(state: Any) -> str:
 
 def global_generators() -> list[Any]:
     """Return the global generators of torch (CPU and, if initialized, CUDA), NumPy and ``random``."""
-    numpy: Any = np.random
     cuda = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
-    return [torch.default_generator, numpy.mtrand._rand, vars(random)["_inst"], *cuda]
+    return [torch.default_generator, _random.mtrand._rand, vars(random)["_inst"], *cuda]
 
 
 def checksum(x: Tensor | np.ndarray[Any, Any]) -> int:

@@ -40,15 +40,12 @@ class TextObjective:
         parameters = inspect.signature(model.forward).parameters
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         self._takes_shift_labels = takes_any or "shift_labels" in parameters
-        on_meta = model.device.type == "meta"
-        self._options = {"use_cache": False}
-        if not (takes_any or "use_cache" in parameters):
-            self._options = {}
+        self._options = {"use_cache": False} if takes_any or "use_cache" in parameters else {}
         self._third_argument = "position_ids" if "position_ids" in parameters else None
         if self._has_encoder:
             self._third_argument = "attention_mask"
         self._shifts = not self._has_encoder
-        if not on_meta:
+        if model.device.type != "meta":
             self._probe(model, name, max(2, min(context, _PROBE_LENGTH)))
 
     def to_pair(self, windows: Tensor) -> tuple[Tensor, Tensor]:

@@ -146,10 +146,9 @@ class ModuleWorkload(Workload):
         if not _is_folder(self.dataset):
             return self.dataset, self.validation
         training, held_out = find_image_splits(Path(self.dataset.removeprefix(_FOLDER_PREFIX)))
-        uses_folder = held_out is not None and self.validation_fraction == DEFAULT_VALIDATION_FRACTION
-        return f"{_FOLDER_PREFIX}{training}", self.validation or (
-            f"{_FOLDER_PREFIX}{held_out}" if uses_folder else None
-        )
+        if self.validation is None and held_out is not None and self.validation_fraction == DEFAULT_VALIDATION_FRACTION:
+            return f"{_FOLDER_PREFIX}{training}", f"{_FOLDER_PREFIX}{held_out}"
+        return f"{_FOLDER_PREFIX}{training}", self.validation
 
     def _load_dataset(self, loan: Loan, source: str, key: str, classes: list[str] | None = None) -> Any:
         if _is_folder(source):
