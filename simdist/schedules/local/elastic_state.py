@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import count
 from typing import Any, TypeVar
 
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from simdist.errors import InputError
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
@@ -24,7 +24,7 @@ async def send_state(worker: Worker, to: int, state: Any, tag: str) -> None:
     plain = to_plain(state)
     tensors = list(iter_tensors(plain))
     # Plain data has no tuples, so they can stand for the tensors' shapes.
-    header = len(tensors), _map_leaves(plain, lambda x: tuple(x.shape) if isinstance(x, Tensor) else x)
+    header = len(tensors), tree_map_only(Tensor, lambda x: tuple(x.shape), plain)
 
     async def send(number: int, x: Tensor) -> None:
         sender = worker.labelled("rejoin", "state", "packed", str(x.dtype).removeprefix("torch."))
@@ -39,13 +39,8 @@ async def receive_state(worker: Worker, source: int, like: T, tag: str) -> T:
     total, structure = first.note
     rest = await together(*(worker.receive(source, tag=f"{tag}/{number}") for number in range(1, total)))
     tensors = (message.tensor for message in (first, *rest))
-    return from_plain(like, _map_leaves(structure, lambda x: next(tensors).reshape(x) if isinstance(x, tuple) else x))
-
-
-def _map_leaves(plain: Any, convert: Callable[[Any], Any]) -> Any:
-    if isinstance(plain, dict):
-        return {key: _map_leaves(item, convert) for key, item in plain.items()}
-    return [_map_leaves(item, convert) for item in plain] if isinstance(plain, list) else convert(plain)
+    plain = tree_map_only(tuple, lambda x: next(tensors).reshape(x), structure, is_leaf=lambda x: isinstance(x, tuple))
+    return from_plain(like, plain)
 
 
 def get_counters(memory: Any) -> dict[str, Tensor]:

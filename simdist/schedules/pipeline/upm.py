@@ -19,6 +19,7 @@ from simdist.parallelism.pipeline.links import name_boundary
 from simdist.parallelism.replica import WorkerState
 from simdist.program import Worker
 from simdist.program.program import Program, Report
+from simdist.program.state_serialization import count_bytes
 from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.pipeline.adapted_decoder import name_dtype, replace_task, take_rows
 from simdist.schedules.pipeline.synchronous import PipelineSchedule
@@ -96,14 +97,10 @@ class BasisChange(NamedTuple):
             for name, x in zip(columns, parts, strict=True):
                 new[name] = x.reshape(values[name].shape).to(values[name]).contiguous()
         if new:
-            flops, nbytes = (
-                2.0 * len(self.left) * sum(x.numel() for x in new.values()),
-                sum(x.nbytes for x in new.values()),
-            )
             await worker.labelled(MORPH, "weights").compute(
-                flops,
+                2.0 * len(self.left) * sum(x.numel() for x in new.values()),
                 "fold",
-                memory_bytes=2 * nbytes,
+                memory_bytes=2 * count_bytes(new),
                 work="products",
                 format=to_matmul_dtype(self.left.dtype),
                 kernels=len(new),
