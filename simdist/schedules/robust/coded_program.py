@@ -224,23 +224,14 @@ class CodedProgram(ServerProgram):
     async def _simulate_passes(self, worker: Worker, batches: list[CostScales]) -> Message | None:
         """Simulate some micro-batches, but stop between FSDP units at a newer assignment, which is returned."""
         job, passes = self.job, self.replica.layout.passes
+        forward = partial(compute_forward, worker, format=job.computes_in, float8=job.precision.float8)
+        backward = partial(compute_backward, worker, format=job.computes_in, float8=job.precision.float8)
+        checkpointing = job.activation_checkpointing
         segments = []
         for scales in batches:
+            segments += [partial(forward, one.scale(scales)) for one in passes.forward]
             segments += [
-                partial(compute_forward, worker, one.scale(scales), job.computes_in, job.precision.float8)
-                for one in passes.forward
-            ]
-            segments += [
-                partial(
-                    compute_backward,
-                    worker,
-                    one.scale(scales),
-                    job.computes_in,
-                    job.activation_checkpointing,
-                    job.precision.float8,
-                )
-                for one in passes.backward
-                if one.runs
+                partial(backward, one.scale(scales), checkpointing=checkpointing) for one in passes.backward if one.runs
             ]
         for simulate in segments:
             await simulate()
