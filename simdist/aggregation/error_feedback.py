@@ -77,17 +77,16 @@ class ErrorFeedback(Compression):
         )
 
     async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, ErrorFeedbackState]:
-        codec, memory = get_cached_codec(self.codec), state
+        codec = get_cached_codec(self.codec)
         new = link.flat(x)
-        momentum = self.momentum * memory.momentum + new if self.momentum else memory.momentum
-        p = (momentum if self.momentum else new) + self.decay * memory.error
+        momentum = self.momentum * state.momentum + new if self.momentum else state.momentum
+        p = (momentum if self.momentum else new) + self.decay * state.error
         # Five passes: read gradient and residual, write their sum, read it again, write the new residual. The momentum
         # and the owner's slice residual add their own reads and writes.
-        owner_passes = 4.0 / link.axis.size if memory.sum_error.shape[-1] and not link.axis.one_hop else 0.0
-        await link.passes(
-            self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + owner_passes, 2 + 2 * bool(owner_passes)
-        )
-        sum_error = memory.sum_error
+        owner_passes = 4.0 / link.axis.size if state.sum_error.shape[-1] and not link.axis.one_hop else 0.0
+        passes = 5.0 + (2.0 if self.momentum else 0.0) + owner_passes
+        await link.passes(self.name, x, passes, 2 + 2 * bool(owner_passes))
+        sum_error = state.sum_error
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)
         elif link.scatter or codec.reduction == "gather" or self.way_back == "exact":

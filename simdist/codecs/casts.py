@@ -83,8 +83,5 @@ def native(dtype: torch.dtype | str) -> str:
     >>> native("bfloat16"), native(torch.float64)
     ('bf16', 'fp64')
     """
-    return next(kind.name for kind in (Float32, BFloat16, Float16, Float64) if dtype in (kind.dtype, _name(kind.dtype)))
-
-
-def _name(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
+    kinds = (Float32, BFloat16, Float16, Float64)
+    return next(kind.name for kind in kinds if dtype in (kind.dtype, str(kind.dtype).removeprefix("torch.")))

@@ -33,9 +33,8 @@ async def average_partial_sums(
         return mean
     axis, *others = axes
     if axis.size == 1 or replicas.size == 1:
-        return await average_partial_sums(
-            await axis.sum(x, part=part, wire="factors"), dims, others, replicas, part, average
-        )
+        total = await axis.sum(x, part=part, wire="factors")
+        return await average_partial_sums(total, dims, others, replicas, part, average)
     flat = x.flatten(-dims)
     numel = flat.shape[-1]
     chunk = await axis.reduce_scatter(pad(flat, (0, -numel % axis.size)), -1, part=part, wire="factors")

@@ -114,11 +114,9 @@ class AsyncServerProgram(ServerProgram):
         """Return the server's state as checkpoints store it, with only the fields that the job needs."""
         if self.job.keeps_average:
             return AveragedServerState(model.params, model.rules, pushed, model.averages)
-        return (
-            BufferedServerState(model.params, model.rules, pushed)
-            if self.mutable
-            else ServerState(model.params, model.rules)
-        )
+        if self.mutable:
+            return BufferedServerState(model.params, model.rules, pushed)
+        return ServerState(model.params, model.rules)
 
     def get_trained(self, state: AnyServerState) -> WorkerState:
         buffers = average_models(getattr(state, "buffers", {}).values())

@@ -213,15 +213,12 @@ class DiPaCoProgram(LocalProgram):
             local |= {name: x - await sharers.replicas.mean(x - local[name]) for name, x in anchor.items()}
         assert replicas.index is not None
         same_path = worker.among([r for r, path in enumerate(self.paths) if path == self.paths[replicas.index]])
-        params, buffers = (
-            await self.replica.whole(worker, local),
-            await self.replica.combine_buffers(same_path, state.trained.buffers),
-        )
+        params = await self.replica.whole(worker, local)
+        buffers = await self.replica.combine_buffers(same_path, state.trained.buffers)
 
         async def broadcast(values: Values, root: int) -> Values:
-            return dict(
-                zip(values, await together(*(replicas.broadcast(x, root) for x in values.values())), strict=True)
-            )
+            received = await together(*(replicas.broadcast(x, root) for x in values.values()))
+            return dict(zip(values, received, strict=True))
 
         roots = map(self.paths.index, sorted(set(self.paths)))
         return [(await broadcast(params, root), await broadcast(buffers, root)) for root in roots]

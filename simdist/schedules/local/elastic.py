@@ -139,9 +139,8 @@ class ElasticProgram(Program):
         if replica not in now.present:
             if replica in sources:
                 inner = await self.program.start(worker)
-                inner = self._adopt(
-                    inner, await receive_state(worker, peers[sources[replica]], self._share(inner), tag)
-                )
+                shared = await receive_state(worker, peers[sources[replica]], self._share(inner), tag)
+                inner = self._adopt(inner, shared)
             return state._replace(inner=inner), {}
         group = worker.among(now.present)
 
@@ -186,9 +185,8 @@ class ElasticProgram(Program):
         present = self.attendance[self.stamps.read(state.checksum) - 1].present
         if worker.mesh.replicas.index not in present:
             return None
-        return await NormRecomputingProgram(self.program, self.program.job).parameters(
-            worker.among(present), state.inner
-        )
+        program = NormRecomputingProgram(self.program, self.program.job)
+        return await program.parameters(worker.among(present), state.inner)
 
     def select_final_group(self, worker: Worker) -> Worker:
         return worker.among(self.attendance[-1].present)

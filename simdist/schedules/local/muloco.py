@@ -58,10 +58,7 @@ class MuLoCo(CompressedDiLoCo):
         notes = super().review(job)
         if not isinstance(job.rule, Muon):
             name = job.rule.name
-            notes = [
-                *notes,
-                f"optimizer.name: the published {self.name} uses muon; with {name} it is a different method",
-            ]
+            notes.append(f"optimizer.name: the published {self.name} uses muon; with {name} it is a different method")
         if self.outer_decay and not self.outer.by_matrix:
-            notes = [*notes, f"schedule.outer_decay: has no effect because {self.outer.name} is no matrix optimizer"]
+            notes.append(f"schedule.outer_decay: has no effect because {self.outer.name} is no matrix optimizer")
         return notes
