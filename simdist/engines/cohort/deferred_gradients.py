@@ -33,7 +33,6 @@ from simdist.program.worker import PackFn, UsageHint
 SumRequest: TypeAlias = "Reduce | ReduceScatter"
 #: Returns the :class:`RequestCodec` for a request in the current step.
 CoderFor: TypeAlias = Callable[[Any], RequestCodec]
-_LEAD = {"replicas": 0, "shards": 1}
 
 
 @dataclass(eq=False)
@@ -215,7 +214,7 @@ class DeferredGradients:
                 _store_sum(totals, handle, group_index, len(groups), tree.total())
         self._mean_loss = torch.stack(losses).sum(0) / self.mesh.workers
         for handle, coder in served.items():
-            handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(_LEAD.get(axis, 1)), sent[handle]
+            handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(0 if axis == "replicas" else 1), sent[handle]
 
     def _store_per_worker(self, handle: DeferredValue, workers: list[int], values: Tensor) -> None:
         grid = (self.mesh.replicas, self.mesh.shards)

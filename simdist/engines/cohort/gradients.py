@@ -183,18 +183,15 @@ class WorkerGradients:
         """
         stacked_loss = self.objective.stacked_loss
         params: Params = {}
-        dims: dict[str, int | None] = {}
+        dims: dict[str, int | None] = dict.fromkeys(self._params, 0)
         for name, x in self._params.items():
             trainable = self.objective.requires_grad(name)
             if workers == range(self._mesh.workers) and x.shape[0] * x.shape[1] == len(workers):
                 value = x.flatten(0, 1).contiguous()
-                dims[name] = 0
             elif x.shape[0] * x.shape[1] > 1:
                 value = torch.stack([self._at(x, worker) for worker in workers])
-                dims[name] = 0
             elif trainable or stacked_loss is not None:
                 value = x[0].expand(len(workers), *x.shape[2:])
-                dims[name] = 0
             else:
                 value = x[0, 0]
                 dims[name] = None

@@ -59,18 +59,14 @@ class StackedResolver(Resolver):
 
     def collective(self, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute one collective and return its result and the size of one worker's payload."""
-        if isinstance(request.tensor, LazyValue):
-            return self._by_pieces(request, request.tensor, coder)
         if request.axis.name == "workers":
             return self._over_workers(request, coder)
-        return self._along(LEADING_DIMS[request.axis.name], request, coder)
-
-    def _by_pieces(self, request: Collective, x: LazyValue, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
-        """Execute a collective on a lazy input, a few independent process groups at a time."""
-        if request.axis.name == "workers":
-            return self._over_workers(replace(request, tensor=x.materialize()), coder)
         axis = LEADING_DIMS[request.axis.name]
-        return x.map_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
+        x = request.tensor
+        if isinstance(x, LazyValue):
+            # Evaluate a lazy input a few independent process groups at a time.
+            return x.map_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
+        return self._along(axis, request, coder)
 
     def _along(self, axis: int, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective over the ranks along one leading worker axis."""
@@ -111,7 +107,7 @@ class StackedResolver(Resolver):
 
     def _over_workers(self, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective over all workers by flattening the two leading axes."""
-        x = request.tensor
+        x = request.tensor.materialize() if isinstance(request.tensor, LazyValue) else request.tensor
         if isinstance(x, DeferredValue):
             if isinstance(request, Reduce) and x.own is None:
                 summed, sent = x.sum_for(request, self.coder_for)

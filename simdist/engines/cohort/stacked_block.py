@@ -58,7 +58,6 @@ class _CrossBlockCollective:
     """A collective that spans several processes, with the ``[replicas, shards]`` sizes for restacking its results."""
 
     part: BlockCollective
-    request: Collective
     lead: tuple[int, int]
 
 
@@ -115,7 +114,7 @@ class StackedBlockResolver(Resolver):
             me = self.exchange.me
             return ReplicaAllReduce(request, x, coder, self._replicas, me, self.shape.shards, self.exchange.machines)
         requests = [replace(request, tensor=self._worker_slice(x, i)) for i in range(len(self.local))]
-        return _CrossBlockCollective(self.groups.start_collective(requests, coder), request, (x.shape[0], x.shape[1]))
+        return _CrossBlockCollective(self.groups.start_collective(requests, coder), (x.shape[0], x.shape[1]))
 
     def _start_cross_block_sum(
         self, request: Reduce | ReduceScatter, x: DeferredValue, coder: RequestCodec
@@ -134,7 +133,7 @@ class StackedBlockResolver(Resolver):
         part = self.groups.start_collective(requests, replace(coder, codec=None))
         part.coder = coder
         part.record_descriptors(sent)
-        return _CrossBlockCollective(part, request, (self.shape.replicas, self.shape.shards))
+        return _CrossBlockCollective(part, (self.shape.replicas, self.shape.shards))
 
     def _worker_slice(self, x: Tensor, i: int) -> Tensor:
         row, column = divmod(i, self.shape.shards)
@@ -143,11 +142,10 @@ class StackedBlockResolver(Resolver):
     def _restack(self, crossing: _CrossBlockCollective, arrived: dict[int, Iterator[Tensor]]) -> Tensor:
         answers = crossing.part.answers(arrived)
         kept = [self.shape.replicas, self.shape.shards]
-        if isinstance(crossing.request, (Reduce, AllGather, Broadcast)):
+        request = crossing.part.first
+        if isinstance(request, (Reduce, AllGather, Broadcast)):
             # All ranks of a group receive the same result; the other axis keeps its input size.
-            shared = (
-                [LEADING_DIMS[crossing.request.axis.name]] if crossing.request.axis.name in LEADING_DIMS else [0, 1]
-            )
+            shared = [LEADING_DIMS[request.axis.name]] if request.axis.name in LEADING_DIMS else [0, 1]
             kept = [1 if axis in shared or crossing.lead[axis] == 1 else kept[axis] for axis in (0, 1)]
         rows = [torch.stack([answers[r * self.shape.shards + f] for f in range(kept[1])]) for r in range(kept[0])]
         return torch.stack(rows)
