@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import reduce
 from typing import Any, NamedTuple
 
 import torch
@@ -135,10 +136,7 @@ def upcast_loss(loss: Tensor) -> Tensor:
 
 def sum_losses(losses: Sequence[Tensor]) -> Tensor:
     """Sum losses from left to right."""
-    total = losses[0]
-    for loss in losses[1:]:
-        total = total + loss
-    return total
+    return reduce(torch.add, losses)
 
 
 def evaluate_batches(

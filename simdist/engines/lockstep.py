@@ -69,8 +69,7 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
     ``items[i]`` has the consecutive records of operation i, such as an all-to-all and then an all-gather. For example,
     ``[[a1, a2], [b1]]`` becomes ``((a1, b1), (a2,))``.
     """
-    phases = zip_longest(*items)
-    return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
+    return tuple(tuple(op for op in phase if op is not None) for phase in zip_longest(*items))
 
 
 def resolve_wave(
@@ -132,8 +131,7 @@ class BlockResolver(Resolver):
                     f"workers of a lockstep program must issue the same requests: worker {self.local[0]} requested "
                     f"[{'; '.join(map(format_request, first))}], worker {self.local[position]} requested "
                     f"[{'; '.join(map(format_request, wave))}]. Expected one sequence of collectives for all workers; "
-                    "workers "
-                    "that differ need a schedule with uniform = False"
+                    "workers that differ need a schedule with uniform = False"
                 )
         return list(zip(*waves, strict=True))
 
@@ -193,16 +191,14 @@ def _signature_getter(kind: type) -> Callable[[Any], tuple[Any, ...]]:
     names = [part.name for part in fields(kind) if part.name not in ("axis", "tensor")]
     if kind in COLLECTIVES:
         names.append("axis.name")
-    # Repeat the first name, because attrgetter returns a tuple only for two or more attributes.
-    return attrgetter(names[0], *names)
+    return attrgetter("__class__", *names)
 
 
 _SIGNATURE_GETTERS = {kind: _signature_getter(kind) for kind in get_args(Request)}
 
 
 def _signature(request: Request) -> tuple[Any, ...]:
-    kind = type(request)
-    return (kind, *_SIGNATURE_GETTERS[kind](request))
+    return _SIGNATURE_GETTERS[type(request)](request)
 
 
 def _are_alike(wave: Wave, other: Wave) -> bool:

@@ -137,13 +137,8 @@ class RequestCodec:
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
             dim = self.request.dim
-            size = self.request.axis.size
-            split_index = len(message_shape) + dim
-            slice_shape = (
-                *message_shape[:split_index],
-                message_shape[split_index] // size,
-                *message_shape[split_index + 1 :],
-            )
+            slice_shape = list(message_shape)
+            slice_shape[dim] //= self.request.axis.size
             slices = rows.reshape(*rows.shape[: lead + 1], *slice_shape)
             return slices.movedim(lead, dim - 1).flatten(dim - 1, dim)
         flat = rows.flatten(lead).narrow(lead, 0, message_shape.numel())
@@ -309,10 +304,8 @@ def decode_messages(codec: Codec, payload: Payload, shape: Sequence[int], dtype:
     The leading dimensions index separately encoded messages. ``noise`` replays the sender's random numbers.
     """
     message_shape = torch.Size(shape)
-    if codec.pointwise:
-        return codec.from_wire(payload, message_shape.numel(), dtype, noise)
-    flat = codec.from_wire(payload, message_shape.numel(), dtype, noise)
-    return flat.reshape((*flat.shape[:-1], *message_shape))
+    value = codec.from_wire(payload, message_shape.numel(), dtype, noise)
+    return value if codec.pointwise else value.reshape((*value.shape[:-1], *message_shape))
 
 
 def _sent(x: Tensor, payload: Payload, members: GroupRanks) -> PayloadSize:

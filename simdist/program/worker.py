@@ -217,8 +217,7 @@ class Worker:
         if work not in OP_CLASSES or format not in MATMUL_DTYPES:
             raise ProgramError(
                 f"got work {work!r} in format {format!r} for {what!r}; expected one of {', '.join(OP_CLASSES)} in one "
-                "of "
-                f"{', '.join(filter(None, MATMUL_DTYPES))}, or no format"
+                f"of {', '.join(filter(None, MATMUL_DTYPES))}, or no format"
             )
         if not (0 <= flops < inf and 0 <= memory_bytes < inf and 0 <= kernels < inf):
             raise ProgramError(

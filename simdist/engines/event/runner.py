@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -206,14 +207,12 @@ def _initial_state(program: Program, worker: Worker, handle_offer: OfferHandler)
     """Run ``program.start``, which must not issue requests, and return the worker's initial state."""
     coroutine = program.start(worker)
     try:
-        with trap_exit(ProgramError):
+        with closing(coroutine), trap_exit(ProgramError):
             wave = coroutine.send(None)
             while isinstance(wave, Offer):
                 wave = coroutine.send(handle_offer(wave))
     except StopIteration as stop:
         return stop.value
-    finally:
-        coroutine.close()
     raise ProgramError(
         f"a program's start() requested {'; '.join(map(format_request, wave))}, which a non-uniform schedule does not "
         "allow; expected the first request in step 1"

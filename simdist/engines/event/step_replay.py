@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from simdist.communication.descriptors import CollectiveOp, StepOps, WaveOps
-from simdist.communication.event_log import EventLog, StepMetrics
+from simdist.communication.event_log import EventLog
 from simdist.engines.event.loop import EventListener, advance_timeline
 from simdist.errors import DeadlockError
 from simdist.timing.event.clock import EventClock
@@ -24,14 +24,6 @@ class StepListener(EventListener, Protocol):
 
     def on_worker_finished(self, worker: int) -> None:
         """Handle the end of ``worker``'s program."""
-
-
-class _NextStep(NamedTuple):
-    """A worker's next logged step: the metrics reported before it, its requests, and its end position in the log."""
-
-    reports: list[StepMetrics]
-    waves: StepOps
-    turn: int
 
 
 class StepReplay:
@@ -100,7 +92,8 @@ class StepReplay:
 
     def _resume(self, worker: int) -> bool:
         """Submit a worker's next step, and return whether it takes no time."""
-        reports, waves, self._turns[worker] = self._next(worker)
+        reports = self._transcript.reports[worker].get(self._turns[worker], [])
+        waves = self._take_step(worker)
         for report in reports:
             self._steps[worker] = report[0] + 1
             self._listener.on_report(worker, report)
@@ -122,14 +115,16 @@ class StepReplay:
         last = next(reversed(self._transcript.reports[worker]), 0)
         return last > self._turns[worker] or worker in self._transcript.ended
 
-    def _next(self, worker: int) -> _NextStep:
+    def _take_step(self, worker: int) -> StepOps:
+        """Return the requests of a worker's next logged step, and move its position in the log to that step's end."""
         asked = self._transcript.wave_indices[worker]
         reports = self._transcript.reports[worker]
         first = self._turns[worker]
         end = next(filter(reports.__contains__, range(first + 1, len(asked) + 1)), len(asked) + 1)
         self._waves += map(drop_diagnostics, self._transcript.waves[len(self._waves) :])
         waves = map(self._waves.__getitem__, asked[first:end])
-        return _NextStep(reports.get(first, []), tuple(filter(None, waves)), end)
+        self._turns[worker] = end
+        return tuple(filter(None, waves))
 
 
 def drop_diagnostics(wave: WaveOps) -> WaveOps:
