@@ -40,12 +40,9 @@ from simdist.program import Worker
 from simdist.settings import IterationCount, PositiveFraction
 
 
-def _l1(x: Tensor) -> Tensor:
-    return x.abs().sum(dim=-1)
-
-
-def _largest(norms: Tensor, k: int) -> Tensor:
-    """Return the indices ``[..., k, 1]`` of the k largest norms, in ascending order; ties go to the lower index."""
+def _find_largest_rows(x: Tensor, k: int) -> Tensor:
+    """Return the ascending indices ``[..., k, 1]`` of the k rows of largest L1 norm; ties go to the lower index."""
+    norms = x.abs().sum(dim=-1)
     return norms.sort(dim=-1, descending=True, stable=True).indices[..., :k].sort(dim=-1).values.unsqueeze(-1)
 
 
@@ -136,7 +133,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
             momentum = momentum.mT
         k = self.slices(momentum.shape[-2])
         # Padding rows are zero and come last, so they are selected only to fill up k and are sent as zeros.
-        indices = _largest(_l1(momentum), k)
+        indices = _find_largest_rows(momentum, k)
         rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
         whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, part="momentum")
         result = await self._orthogonalize(whole, worker)
@@ -148,7 +145,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
     async def _select_global(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
         """Assemble the full matrices, then select and orthogonalize their largest rows (``global`` scope)."""
         whole = await assemble_matrices(self.form, momentum, worker, rows=stack.shape[0], part="momentum")
-        indices = _largest(_l1(whole), self.slices(stack.shape[0]))
+        indices = _find_largest_rows(whole, self.slices(stack.shape[0]))
         rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
         result = await self._orthogonalize(whole.gather(-2, rows), worker)
         scattered = torch.zeros_like(whole).scatter(-2, rows, result)

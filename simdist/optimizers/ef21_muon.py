@@ -306,5 +306,4 @@ def _condition(x: Tensor) -> Tensor:
 
 
 def _ratio(numerator: Tensor, denominator: Tensor) -> Tensor:
-    positive = denominator > 0
-    return torch.where(positive, numerator / torch.where(positive, denominator, 1), 0)
+    return torch.where(denominator > 0, numerator / denominator, 0)

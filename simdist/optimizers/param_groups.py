@@ -237,13 +237,12 @@ def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, 
     """
     if placement.tensor > 1:
         return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
-    size = mesh.owners
     if dim:
-        size = max(1, size // prod(shape[:-2]))
-    elif len(shape) > 2:
+        return max(1, mesh.owners // prod(shape[:-2]))
+    if len(shape) > 2:
         # Each shard holds full matrices, which are divided among the replicas.
-        size = max(1, mesh.replicas // (-(-shape[0] // mesh.shards) * prod(shape[1:-2])))
-    return size
+        return max(1, mesh.replicas // (-(-shape[0] // mesh.shards) * prod(shape[1:-2])))
+    return mesh.owners
 
 
 def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:

@@ -15,8 +15,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from simdist.errors import ProgramError
 from simdist.optimizers.base import Rule, Stack
-from simdist.program import Axis, MeshShape, Worker
-from simdist.program.mesh import Mesh
+from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.random import normal
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Compute, Offer, ReduceScatter
 from simdist.program.worker_ops import SingleWorkerOps
@@ -190,8 +189,7 @@ class _TrialOps(SingleWorkerOps):
 
 
 def _make_worker(mesh: MeshShape, index: int) -> Worker:
-    sizes = {"replicas": mesh.replicas, "shards": mesh.shards, "workers": mesh.workers}
-    axes = (Axis.from_rank(name, size, mesh.place(name, index)) for name, size in sizes.items())
+    axes = (Axis.from_rank(one, mesh.size(one), mesh.place(one, index)) for one in ("replicas", "shards", "workers"))
     return Worker(index, mesh.workers, Mesh(*axes), 0, _TrialOps(index)).labelled("optimizer")
 
 
