@@ -6,8 +6,8 @@ The replay times steps whose collectives contend for links. It is also the refer
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -26,18 +26,6 @@ from simdist.timing.graph.closed_form import TaskTimes
 from simdist.timing.graph.symmetry import Colors, MessagePattern, RankPairs, StepSymmetry, assign_colors, list_patterns
 from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 from simdist.timing.graph.uniform_closed_form import is_uniform
-
-
-@dataclass(slots=True, eq=False)
-class _GroupCollective:
-    """A process group's collective in progress: how many ranks have reached it, and the messages left to send."""
-
-    number: int
-    task: GraphTask
-    group: tuple[int, ...]
-    segments: SegmentPipeline
-    present: int = 0
-
 
 #: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
 #: worker. A replay of this size takes about a day.
@@ -85,7 +73,8 @@ class FlowReplay(GraphExecutor):
         super().__init__(len(lag), SimulatedTransport(self._like or network, clock, watch))
         self._begins = np.zeros(seconds.shape)
         self._ends = np.zeros(seconds.shape)
-        self._collectives: dict[tuple[int, int], _GroupCollective] = {}
+        #: How many ranks have reached each collective, by task index and process group.
+        self._present: dict[tuple[int, int], int] = defaultdict(int)
 
     def run(self) -> TaskTimes:
         """Return the start and end time of each task on each worker.
@@ -127,45 +116,40 @@ class FlowReplay(GraphExecutor):
 
     def _communicate(self, worker: int, number: int) -> None:
         task = self._graph.tasks[number]
-        op = self._graph.tasks[number].collective
+        op = task.collective
         assert op is not None, "lockstep programs send no point-to-point messages"
         endpoints: Sequence[int]
         if self._like is None:
             group = endpoints = self._planner.groups.group_of(op.axis, worker)
-            index = self._planner.groups.by_axis[op.axis].index(group)
+            index = self._planner.groups.index_of(op.axis, worker)
         else:
             index, group = self._like.group(op.axis, worker)
             endpoints = self._like.messages
-        collective = self._collectives.get((number, index))
-        skips = self._seconds[number, worker] == SKIPPED
-        if collective is None:
+        self._present[number, index] += 1
+        if self._present[number, index] == len(group):
             task = task.select_worker(self._planner.groups, worker)
-            segments = SegmentPipeline((), 1) if skips else self._segments(task, index)
-            collective = self._collectives[number, index] = _GroupCollective(number, task, group, segments)
-        collective.present += 1
-        if collective.present == len(group):
-            on_end = partial(self._end_collective, collective, self._carrier.now)
-            send = partial(self._carrier.send_collective, endpoints, collective.segments, on_end)
-            delays = self._planner.task_delays(collective.task)
+            skips = self._seconds[number, worker] == SKIPPED
+            segments = SegmentPipeline((), 1) if skips or task.is_diagnostic else self._segments(task, index)
+            on_end = partial(self._end_collective, number, group, self._carrier.now)
+            send = partial(self._carrier.send_collective, endpoints, segments, on_end)
+            delays = self._planner.task_delays(task)
             self._carrier.call_after(0.0 if delays is None or skips else float(delays[index]), send)
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
         self._begins[number, worker] = begun
         self._ends[number, worker] = self._carrier.now
 
-    def _end_collective(self, collective: _GroupCollective, begun: float) -> None:
-        for worker in collective.group:
-            self._end(worker, collective.number, begun)
+    def _end_collective(self, number: int, group: tuple[int, ...], begun: float) -> None:
+        for worker in group:
+            self._end(worker, number, begun)
 
     def _segments(self, task: GraphTask, index: int) -> SegmentPipeline:
         """Return the object that paces the messages of a collective task in process group ``index``."""
         op = task.collective
         assert op is not None
-        if task.is_diagnostic:
-            return SegmentPipeline((), 1)
-        if self._like is None:
-            return self._planner.build_pipeline(op.axis, op.op, task.payload_bytes, op.root, index)
         key = op.axis, op.op, task.payload_bytes, op.root
+        if self._like is None:
+            return self._planner.build_pipeline(*key, index)
         plan = self._planner.select_plans(*key)[index]
         known, rounds = self._like.reduced_rounds.get((key, index), (None, ()))
         if known is not plan:

@@ -147,8 +147,8 @@ class StepSymmetry:
         """
         cached = self._group_cache.get((axis, of_class))
         if cached is None:
-            workers = self._groups.group_of(axis, int(self.representatives[of_class]))
-            number = int(self._representative_group[axis][self._groups.by_axis[axis].index(workers)])
+            own = self._groups.index_of(axis, int(self.representatives[of_class]))
+            number = int(self._representative_group[axis][own])
             members = self.worker_of[self._groups.index[axis][number]]
             cached = self._group_cache[axis, of_class] = number, tuple(dict.fromkeys(members.tolist()))
         return cached
