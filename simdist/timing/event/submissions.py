@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import reduce
-from operator import or_
+from itertools import groupby
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -16,6 +15,7 @@ from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import Event, Op, OpPosition, OpResult, format_op, format_workers
 from simdist.timing.graph import step_items
 from simdist.timing.graph.background import detach_transfers
+from simdist.timing.graph.sections import find_sections
 from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
@@ -181,21 +181,11 @@ def _analyze_graph(costs: TimedGraph, overlap: Overlap) -> tuple[Any, ...]:
 
 
 def _find_chains(costs: TimedGraph) -> dict[int, int]:
-    ancestors: list[int] = []  # bit masks of task indices
-    for earlier in costs.graph.dependencies:
-        ancestors.append(reduce(or_, (ancestors[number] | 1 << number for number in earlier), 0))
-    chains: dict[int, int] = {}
-    last = before_all_later = -1
-    for number in reversed(range(len(ancestors))):
-        if not (costs.computes[number] and ancestors[number] == (1 << number) - 1 and before_all_later >> number & 1):
-            last = -1
-        elif last < 0:
-            last = number
-        else:
-            chains.pop(number + 1, None)
-            chains[number] = last
-        before_all_later &= ancestors[number]
-    return chains
+    def computes_alone(part: slice) -> bool:
+        return part.stop - part.start == 1 and bool(costs.computes[part.start])
+
+    runs = (list(parts) for alone, parts in groupby(find_sections(costs.graph), computes_alone) if alone)
+    return {run[0].start: run[-1].start for run in runs if len(run) > 1}
 
 
 def describe_blocked(submissions: Mapping[int, Submission]) -> Iterator[str]:
