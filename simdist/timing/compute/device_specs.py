@@ -204,17 +204,6 @@ _NVLINK = SourcedValue(0.6, "guess: average loss of full training steps on 4 GPU
 _NO_NVLINK = SourcedValue(0.1, "guess: fraction of multiprocessors and memory bandwidth that NCCL uses at PCIe rates")
 
 
-#: H100 and H200 SXM differ only in memory.
-_HOPPER: Mapping[MatmulDtype, float] = {
-    "float8": 1979e12,
-    "bfloat16": 989e12,
-    "float16": 989e12,
-    "tf32": 494.5e12,
-    "float32": 67e12,
-    "float64": 67e12,
-}
-
-
 def _list_peaks(
     half: float, tf32: float, float32: float, float64: float, float8: float | None = None
 ) -> dict[MatmulDtype, float]:
@@ -235,16 +224,12 @@ def describe_pcie_gpu(
     return DeviceSpec(peaks, bandwidth, memory, source, _LIKE_H100, rate, _LAUNCH, _NO_NVLINK, bus, kernels, bus)
 
 
+#: H100 and H200 SXM differ only in memory.
+_HOPPER = _list_peaks(half=989e12, tf32=494.5e12, float32=67e12, float64=67e12, float8=1979e12)
+
 for _name, _device in {
     "b200": DeviceSpec(
-        {
-            "float8": 4500e12,
-            "bfloat16": 2250e12,
-            "float16": 2250e12,
-            "tf32": 1125e12,
-            "float32": 75e12,
-            "float64": 37e12,
-        },
+        _list_peaks(half=2250e12, tf32=1125e12, float32=75e12, float64=37e12, float8=4500e12),
         8e12,
         180e9,
         "NVIDIA HGX B200 data sheet, HBM3e",
@@ -283,7 +268,7 @@ for _name, _device in {
         2 * PCIE,
     ),
     "a100": DeviceSpec(
-        {"bfloat16": 312e12, "float16": 312e12, "tf32": 156e12, "float32": 19.5e12, "float64": 19.5e12},
+        _list_peaks(half=312e12, tf32=156e12, float32=19.5e12, float64=19.5e12),
         2.039e12,
         80e9,
         "NVIDIA A100 80GB SXM data sheet, HBM2e",
@@ -295,14 +280,7 @@ for _name, _device in {
         _A100_KERNELS,
     ),
     "mi300x": DeviceSpec(
-        {
-            "float8": 2614.9e12,
-            "bfloat16": 1307.4e12,
-            "float16": 1307.4e12,
-            "tf32": 653.7e12,
-            "float32": 163.4e12,
-            "float64": 163.4e12,
-        },
+        _list_peaks(half=1307.4e12, tf32=653.7e12, float32=163.4e12, float64=163.4e12, float8=2614.9e12),
         5.3e12,
         192e9,
         "AMD Instinct MI300X data sheet, HBM3",
