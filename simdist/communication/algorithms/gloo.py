@@ -89,7 +89,7 @@ class GlooRing(Plan):
         return tuple((2 * payload_bytes - size - np.roll(size, 1)).tolist())
 
 
-class GlooPair(Plan):
+class GlooPair(GlooRing):
     """The gloo all-gather between two ranks when one starts late; other operations use :class:`GlooRing`.
 
     Each rank sends its chunk in two halves, each only after the receiver has notified it that it is ready. Rank 0
@@ -101,15 +101,15 @@ class GlooPair(Plan):
     name: ClassVar[str] = "gloo_pair"
 
     def in_flight(self, op: str) -> int:
-        return 1 if op == "all_gather" else GlooRing().in_flight(op)
+        return 1 if op == "all_gather" else super().in_flight(op)
 
     def asks(self, op: str) -> bool:
-        return op != "all_gather" and GlooRing().asks(op)
+        return op != "all_gather" and super().asks(op)
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op != "all_gather" or members != 2:
-            return GlooRing().phases(op, payload_bytes, members, root)
+            return super().phases(op, payload_bytes, members, root)
         _, start, end = chunk_offsets(payload_bytes, 2)
         middle = start + (end - start) // 2
         # Rank 0's chunk overlaps rank 1's first half; rank 1's second half follows.
@@ -118,12 +118,8 @@ class GlooPair(Plan):
             Phase(1, lambda _: Moves(*map(np.array, ([1], [0], [middle], [end])))),
         )
 
-    def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
-        check_op(op)
-        return GlooRing().sent(op, payload_bytes, members, root)
 
-
-class GlooDirect(Plan):
+class GlooDirect(Direct):
     """The gloo all-to-all, in which each of n ranks posts all its sends and receives at once.
 
     Rank i posts a send to i + k and a receive from i - k for k = 1, 2, ... Data is sent only after the receiver has
@@ -142,7 +138,7 @@ class GlooDirect(Plan):
     late: bool = True
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
-        phases = Direct().phases(op, payload_bytes, members, root)
+        phases = super().phases(op, payload_bytes, members, root)
         if op != "all_to_all":
             return phases
         if not self.late:
@@ -151,11 +147,8 @@ class GlooDirect(Plan):
         behind = (moves.target == 0) & (moves.source <= members // 2)
         return Phase(1, lambda _: moves.where(~behind)), Phase(1, lambda _: moves.where(behind))
 
-    def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
-        return Direct().sent(op, payload_bytes, members, root)
 
-
-class GlooTree(Plan):
+class GlooTree(GlooRing):
     """The gloo broadcast: a binomial tree, nearest rank first, in which each rank starts all its sends at once.
 
     The root sends the full payload S to the ranks at distances 1, 2, 4, ... On uniform links, fair sharing makes these
@@ -168,16 +161,10 @@ class GlooTree(Plan):
 
     name: ClassVar[str] = "gloo_tree"
 
-    def in_flight(self, op: str) -> int:
-        return GlooRing().in_flight(op)
-
-    def asks(self, op: str) -> bool:
-        return GlooRing().asks(op)
-
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         check_op(op)
         if op != "broadcast":
-            return GlooRing().phases(op, payload_bytes, members, root)
+            return super().phases(op, payload_bytes, members, root)
 
         ranks = order_from_root(members, root)
         edges = np.array([(d, child) for d in range(members) for child in _children(d, members)])
@@ -193,7 +180,7 @@ class GlooTree(Plan):
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         check_op(op)
         if op != "broadcast":
-            return GlooRing().sent(op, payload_bytes, members, root)
+            return super().sent(op, payload_bytes, members, root)
         return tuple(len(_children((i - root) % members, members)) * payload_bytes for i in range(members))
 
 
