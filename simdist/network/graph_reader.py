@@ -101,8 +101,7 @@ def _read_json(path: Path) -> nx.Graph[Any]:
     text = read_text(path, "network.path", "JSON file", GRAPH_LIMIT)
     try:
         data = canonicalize_keys(parse_json(text, str(path)), ("nodes", "edges", "links", "directed", "multigraph"))
-        _check_flags(data, path)
-        graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
+        graph = _new_graph(data, path)
         for item in data["nodes"]:
             node = canonicalize_keys(item, ("id",))
             attributes = {key: value for key, value in node.items() if key != "id"}
@@ -128,8 +127,7 @@ def _read_yaml(path: Path) -> nx.Graph[Any]:
     """
     text = read_text(path, "network.path", "YAML file")
     data = _parse_section(parse_yaml(text, str(path)), _YAML_KEYS, ("hosts", "links"), str(path))
-    _check_flags(data, path)
-    graph = _new_graph(data.get("directed", False), data.get("multigraph", False))
+    graph = _new_graph(data, path)
     hosts = data["hosts"]
     clusters = hosts if isinstance(hosts, Mapping) else {"": hosts}
     for cluster, names in clusters.items():
@@ -154,16 +152,13 @@ _READERS = {
 }
 
 
-def _check_flags(data: Mapping[str, Any], path: Path) -> None:
+def _new_graph(data: Mapping[str, Any], path: Path) -> nx.Graph[Any]:
     for key in ("directed", "multigraph"):
         if not isinstance(data.get(key, False), bool):
             raise InputError(f"{path}, {key}: got {data[key]!r}; expected true or false")
-
-
-def _new_graph(directed: bool, multigraph: bool) -> nx.Graph[Any]:
-    if multigraph:
-        return nx.MultiDiGraph() if directed else nx.MultiGraph()
-    return nx.DiGraph() if directed else nx.Graph()
+    if data.get("multigraph"):
+        return nx.MultiDiGraph() if data.get("directed") else nx.MultiGraph()
+    return nx.DiGraph() if data.get("directed") else nx.Graph()
 
 
 def _parse_section(data: Any, known: tuple[str, ...], needed: tuple[str, ...], where: str) -> Mapping[str, Any]:
