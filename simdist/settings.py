@@ -134,14 +134,16 @@ def _in_64_bits(value: int) -> int:
     return value
 
 
-def _above_zero(value: float) -> float:
+def check_positive(value: float) -> float:
+    """Return ``value`` if it is finite and positive; otherwise raise ValueError."""
     # Use comparisons, because math.isfinite overflows on integers beyond the float range.
     if not 0 < value < math.inf:
         raise ValueError(f"got {value!r}; expected a number above zero")
     return value
 
 
-def _zero_or_more(value: float) -> float:
+def check_non_negative(value: float) -> float:
+    """Return ``value`` if it is finite and not negative; otherwise raise ValueError."""
     if not 0 <= value < math.inf:
         raise ValueError(f"got {value!r}; expected zero or more")
     return value
@@ -189,15 +191,15 @@ def resolve_absolute_path(value: str) -> str:
         ) from error
 
 
-PositiveInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_64_bits)]
+PositiveInt = Annotated[int, BeforeValidator(_reject_bool), AfterValidator(check_positive), AfterValidator(_in_64_bits)]
 NonNegativeInt = Annotated[
-    int, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_64_bits)
+    int, BeforeValidator(_reject_bool), AfterValidator(check_non_negative), AfterValidator(_in_64_bits)
 ]
 PositiveFloat = Annotated[
-    float, BeforeValidator(_reject_bool), AfterValidator(_above_zero), AfterValidator(_in_float32_range)
+    float, BeforeValidator(_reject_bool), AfterValidator(check_positive), AfterValidator(_in_float32_range)
 ]
 NonNegativeFloat = Annotated[
-    float, BeforeValidator(_reject_bool), AfterValidator(_zero_or_more), AfterValidator(_in_float32_range)
+    float, BeforeValidator(_reject_bool), AfterValidator(check_non_negative), AfterValidator(_in_float32_range)
 ]
 Fraction = Annotated[float, BeforeValidator(_reject_bool), AfterValidator(_at_most_one)]
 #: Number of sequential iterations of a computation within one step.

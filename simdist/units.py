@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer
 
-from simdist.settings import Coerced
+from simdist.settings import Coerced, check_non_negative, check_positive
 
 _PREFIXES = {
     "": 1.0,
@@ -254,19 +254,7 @@ def format_count(count: float) -> str:
     return _format_with_prefix(float(f"{count:.3g}"), [(1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")], "")
 
 
-def _positive(value: float) -> float:
-    if not value > 0:
-        raise ValueError(f"got {value!r}; expected a number above zero")
-    return value
-
-
-def _not_negative(value: float) -> float:
-    if not value >= 0:
-        raise ValueError(f"got {value!r}; expected zero or more")
-    return value
-
-
 # Field types that accept strings with units and store plain numbers in the resolved scenario.
-Rate = Annotated[Coerced[float], BeforeValidator(lambda v: _positive(parse_rate(v)))]
-Seconds = Annotated[Coerced[float], BeforeValidator(lambda v: _not_negative(parse_time(v)))]
-Bytes = Annotated[Coerced[int], BeforeValidator(lambda v: int(_positive(parse_size(v)))), PlainSerializer(int)]
+Rate = Annotated[Coerced[float], BeforeValidator(lambda v: check_positive(parse_rate(v)))]
+Seconds = Annotated[Coerced[float], BeforeValidator(lambda v: check_non_negative(parse_time(v)))]
+Bytes = Annotated[Coerced[int], BeforeValidator(lambda v: int(check_positive(parse_size(v)))), PlainSerializer(int)]

@@ -64,7 +64,7 @@ def describe_problems(error: ValidationError, model: type[BaseModel] | None) -> 
         got, minimum = details["input"], details.get("ctx", {}).get("min_length")
         if details["type"] == "too_short" and minimum and isinstance(got, Sized) and len(got) >= minimum:
             continue  # The errors of the individual items are already reported.
-        key = ".".join(_keys(model, details["loc"]))
+        key = ".".join(_keys(details["loc"]))
         message = _message(model, details)
         # An error that involves several keys has no location and names the key in its message.
         lines.append(f"{key}: {message}" if key else message)
@@ -162,7 +162,7 @@ def _model_at(model: type[BaseModel] | None, keys: list[int | str]) -> type[Base
     return model
 
 
-def _keys(model: type[BaseModel] | None, location: tuple[int | str, ...]) -> list[str]:
+def _keys(location: tuple[int | str, ...]) -> list[str]:
     """Return the keys of an error location, without pydantic's markers for union members and dict keys."""
     keys = [str(part) for part in location]
     return [key for key in keys if "[" not in key and "(" not in key]
