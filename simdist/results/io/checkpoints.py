@@ -232,10 +232,8 @@ class CheckpointManager:
     def iter_earlier(self, step: int) -> Iterator[Checkpoint]:
         """Yield the intact checkpoints before ``step``, newest first."""
         for folder in reversed(self._list_folders(step - 1)):
-            try:
+            with suppress(CorruptCheckpointError, OSError):
                 yield self._read(folder)
-            except (CorruptCheckpointError, OSError):
-                continue
 
     def _list_folders(self, last: float = math.inf) -> list[Path]:
         """Return the checkpoint folders up to step ``last``, oldest first."""
@@ -291,6 +289,10 @@ def _is_whole(folder: Path) -> bool:
     return False
 
 
+def _damaged_manifest_error(error: Exception) -> CorruptCheckpointError:
+    return CorruptCheckpointError(f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})")
+
+
 def _read_manifest(folder: Path) -> dict[str, Any]:
     """Read and validate a manifest, upgrading older formats.
 
@@ -311,9 +313,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     except InputError:
         raise
     except (ValueError, KeyError, TypeError) as error:
-        raise CorruptCheckpointError(
-            f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})"
-        ) from error
+        raise _damaged_manifest_error(error) from error
     if format not in _READABLE_FORMATS:
         raise InputError(
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "
@@ -339,7 +339,5 @@ def _list_blocks(folder: Path, manifest: dict[str, Any]) -> list[tuple[range, St
                 raise ValueError(f"the parts of {name} are out of order or outside the folder")
             blocks.append((range(first, end), StoredBlock(folder, name, parts, files)))
     except (ValueError, LookupError, TypeError) as error:
-        raise CorruptCheckpointError(
-            f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})"
-        ) from error
+        raise _damaged_manifest_error(error) from error
     return blocks

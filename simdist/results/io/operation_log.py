@@ -311,10 +311,8 @@ def _parse_scope(fields: dict[str, Any]) -> Scope:
 def _check_types(op: Op | GradientReadiness | PassOperators | Scope) -> None:
     for name, kind in _TYPES[type(op)].items():
         value = getattr(op, name)
-        if kind is str:
-            valid = isinstance(value, str)
-        elif kind is bool:
-            valid = isinstance(value, bool)
+        if kind in (str, bool):
+            valid = isinstance(value, kind)
         elif kind in (int, float):
             valid = type(value) in (int, kind) and 0 <= value <= (2**63 - 1 if kind is int else 1e30)
         else:  # nested operations are checked separately, and a receive's source and tag are optional

@@ -12,7 +12,7 @@ import hashlib
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -34,16 +34,12 @@ MARKER_FILES: tuple[tuple[FolderKind, frozenset[str]], ...] = (
 )
 #: flags a folder that simdist is still initializing and that holds no results yet
 _INCOMPLETE = ".simdist-begun"
-#: files that an incomplete folder may contain
-_INITIAL_FILES = frozenset(
-    {_INCOMPLETE, "scenario.yaml", "environment.json", "sweep.yaml", "study.yaml", "tuning.json"}
-    | {"plan.json", "program.json", "summary.json"}
-    | {"steps.parquet", "ledger.parquet", "diagnostics.parquet"}
-)
 #: the files of a run without steps; any other, such as a checkpoint or the user's notes, protects the folder
 _UNSTARTED_RUN_FILES = frozenset(
     {"scenario.yaml", "environment.json", "summary.json", "steps.parquet", "ledger.parquet", "diagnostics.parquet"}
 )
+#: files that an incomplete folder may contain
+_INITIAL_FILES = _UNSTARTED_RUN_FILES.union({_INCOMPLETE, "program.json"}, *(marks for _, marks in MARKER_FILES))
 #: entries that file systems create by themselves
 _IGNORED = frozenset({"lost+found", ".DS_Store"})
 
@@ -257,11 +253,9 @@ def _acquire_lock(path: Path, deadline: float) -> int:
             ) from None
         except OSError:
             return descriptor  # some network file systems have no locks: continue without one
-        try:
+        with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(descriptor), path.stat()):
                 return descriptor
-        except FileNotFoundError:
-            pass
         os.close(descriptor)  # the previous lock holder deleted or replaced the folder; retry
 
 

@@ -253,9 +253,8 @@ class Run:
         if self.imported:
             return SteadySteps(1, len(self.steps["step"]))
         # The launch could tell its process groups apart, which the stored ledger cannot.
-        if (stored := self.summary.get("steady_steps")) and stored["first"] <= stored["last"] <= len(
-            self.steps["step"]
-        ):
+        stored = self.summary.get("steady_steps")
+        if stored and stored["first"] <= stored["last"] <= len(self.steps["step"]):
             return SteadySteps(stored["first"], stored["last"], stored["period"], stored.get("note"))
         table, path = self.ledger([*TRAFFIC_COLUMNS]), self.path / "ledger.parquet"
         numbers = {name: read_numeric_column(path, table, name, whole=True) for name in ("step", "payload_bytes")}

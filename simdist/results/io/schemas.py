@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
@@ -258,11 +258,7 @@ def damaged_file_error(path: Path, why: object) -> InputError:
 
 def read_json(path: Path, model: type[FileSchema]) -> dict[str, Any]:
     """Return a JSON file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
-    text = _read_text(path)
-    try:
-        data = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise damaged_file_error(path, error) from error
+    data = _parse_file(path, json.loads)
     if isinstance(data, dict):
         check_format(path, data)
     return _validate(path, data, model)
@@ -278,11 +274,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
     """Return a YAML file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
-    text = _read_text(path)
-    try:
-        data = copy.deepcopy(parse_stored_yaml(text))
-    except (ValueError, RecursionError) as error:
-        raise damaged_file_error(path, error) from error
+    data = copy.deepcopy(_parse_file(path, parse_stored_yaml))
     return _validate(path, data, model)
 
 
@@ -292,12 +284,12 @@ def parse_stored_yaml(text: str) -> Any:
     return parse_yaml(text, "its text")
 
 
-def _read_text(path: Path) -> str:
+def _parse_file(path: Path, parse: Callable[[str], Any]) -> Any:
     if not path.is_file():  # reading a named pipe would block
         raise damaged_file_error(path, "there is no such file")
     try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        return parse(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError, RecursionError) as error:
         raise damaged_file_error(path, error) from error
 
 
