@@ -221,7 +221,8 @@ def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, s
     top = top[1:] if declared else top
     if not top:
         return len(lines), " ", False
-    for separator in declared[1] if declared else _SEPARATORS + " ":
+    separators = declared[1] if declared else _SEPARATORS + " "
+    for separator in separators:
         for index in top:
             reader = csv.reader([lines[index]], delimiter=separator, skipinitialspace=True)
             cells = tuple(map(str.strip, next(reader)))
@@ -229,11 +230,7 @@ def _find_header(lines: list[str], is_header: HeaderTest | None) -> tuple[int, s
                 return index, separator, index != top[0]
             if sum(cell[:1].isdigit() for cell in cells) > 1 and cells[0][:1].isdigit():
                 break  # Data must never be skipped as a title.
-    return (
-        top[0],
-        declared[1] if declared else next((candidate for candidate in _SEPARATORS if candidate in lines[top[0]]), " "),
-        False,
-    )
+    return top[0], next((separator for separator in separators if separator in lines[top[0]]), separators[-1]), False
 
 
 def _is_error(line: str, separator: str) -> bool:

@@ -275,15 +275,11 @@ def _drop_run_average(table: LossTable, metrics: dict[str, str]) -> dict[str, st
     summarized = {"total_flos", "train_runtime"} & set(metrics.values())
     averages = [name for name, x in metrics.items() if x == "train/train_loss" or (summarized and x == "train_loss")]
     # Other programs use these names for the loss of every step.
-    averages = [name for name in averages if _is_summary(table, name, metrics)]
+    if {"loss", "train/loss"}.isdisjoint(metrics.values()):
+        averages = [name for name in averages if sum(map(bool, map(format_label, table.get_cells(name)))) == 1]
     if averages:
         table.notes.append(f"ignored {format_names(averages)}, which is the mean over the whole run")
     return {name: metric for name, metric in metrics.items() if name not in averages}
-
-
-def _is_summary(table: LossTable, name: str, metrics: dict[str, str]) -> bool:
-    has_curve = not {"loss", "train/loss"}.isdisjoint(metrics.values())
-    return has_curve or sum(map(bool, map(format_label, table.get_cells(name)))) == 1
 
 
 def _select_unnamed_loss(table: LossTable, metrics: dict[str, str]) -> dict[str, str]:

@@ -243,14 +243,13 @@ def _find_column(path: Path, field: str, schema: Any, batches: Iterable[Any]) ->
     """Return the name of the text column as the schema spells it. ``batches`` is read only for an error message."""
     field = find_key(field, schema.names) or field
     types = {column.name: str(column.type) for column in schema}
-    # Dictionary-encoded columns have the type dictionary<values=string, ...>.
-    text_columns = [name for name, kind in types.items() if re.match(r"(dictionary<values=)?(large_)?string\b", kind)]
     if field not in types:
         rows = (row for batch in batches for row in batch.slice(0, 1).to_pylist())
         raise _missing_field_error(str(path), field, next(rows, dict.fromkeys(types)))
     if schema.names.count(field) > 1:
         raise InputError(f"{path}: got {schema.names.count(field)} columns {field!r}; expected one")
-    if field not in text_columns:
+    # Dictionary-encoded columns have the type dictionary<values=string, ...>.
+    if not re.match(r"(dictionary<values=)?(large_)?string\b", types[field]):
         raise _non_string_error(str(path), field, types[field])
     return field
 

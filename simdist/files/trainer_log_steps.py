@@ -6,7 +6,7 @@ import math
 import re
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -241,7 +241,7 @@ def _choose_schedule(run: PrintedRun, source: str, notes: list[str]) -> Integers
     lowest = highest = first.steps
     at_epoch_ends = {}
     at_logged_steps = {}
-    for steps, interval in (x for part in ([first], schedules) for x in part):
+    for steps, interval in chain([first], schedules):
         lowest = np.minimum(lowest, steps)
         highest = np.maximum(highest, steps)
         for kind, rows, tolerance in (("train_loss", train, 0), ("val_loss", validation, _EVALUATION_TOLERANCE)):
