@@ -37,11 +37,9 @@ def canonicalize_key(key: str, value: Any) -> str:
     """Return the canonical form of a key, expanding ``optimizer=muon`` to ``optimizer.name`` and resolving aliases."""
     if key == "losses" and isinstance(value, str | os.PathLike):
         return "losses.file"
-    return (
-        f"{key}.{SECTION_SELECTORS[key][0]}"
-        if key in SECTION_SELECTORS and isinstance(value, str)
-        else DOTTED_KEYS.get(key, key)
-    )
+    if key in SECTION_SELECTORS and isinstance(value, str):
+        return f"{key}.{SECTION_SELECTORS[key][0]}"
+    return DOTTED_KEYS.get(key, key)
 
 
 def check_disjoint_keys(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:

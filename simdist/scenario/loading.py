@@ -137,13 +137,10 @@ def _resolve_file(path: str) -> Path:
             raise InputError(f"got the folder {path!r} without scenario.yaml; expected a run folder or a scenario file")
         file = candidates[0]
     if not file.exists():
+        hint = " (`simdist init examples` creates the scenarios used in the documentation)"
         raise InputError(
             f"got the scenario {path!r}, which does not exist; expected a .py or .yaml file or a run folder"
-            + (
-                " (`simdist init examples` creates the scenarios used in the documentation)"
-                if file.parent.name == "scenarios"
-                else ""
-            )
+            + (hint if file.parent.name == "scenarios" else "")
         )
     if file.suffix.lower() not in (".py", ".yaml", ".yml"):
         raise InputError(f"got the scenario {path!r}; expected a Python file (.py) or a YAML file (.yaml)")

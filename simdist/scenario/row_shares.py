@@ -41,9 +41,8 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
     shares = {}
     notes = []
     for param in (param for unit in job.task.units for param in unit.params if param.moves):
-        if isinstance(
-            method := chosen.select_for_parameter("replicas", param.name, param.role), aggregation.TouchedRows
-        ):
+        method = chosen.select_for_parameter("replicas", param.name, param.role)
+        if isinstance(method, aggregation.TouchedRows):
             shares[param.name], reason = _choose_share(scenario, job, method, param)
             share = f"{100 * shares[param.name]:g}%"
             notes.append(f"{method.name}: {ASSUMES} that {share} of the rows of {param.name} are sent{reason}")

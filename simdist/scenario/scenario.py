@@ -154,10 +154,7 @@ class Scenario(Settings):
 
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:
-        workers = self.workers
-        engine = self.engine
-        mesh = self.mesh.describe_size()
-        engine.check_actor_count(workers, mesh)
+        self.engine.check_actor_count(self.workers, self.mesh.describe_size())
         check_combinations(self)
         self.compression.check_mesh(self.mesh)
         if self.attack is not None:

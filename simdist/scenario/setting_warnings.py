@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from math import isclose, prod
 from typing import TYPE_CHECKING, Any
 
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError, join_first, suggest
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.traces.reader import read_trace_file
@@ -352,8 +352,7 @@ def _note_frozen(task: Task) -> Iterator[str]:
         )
     unused = [param.name for param in params if param.trained and not param.reached]
     if unused:
-        more = f" and {len(unused) - 3} more" if len(unused) > 3 else ""
-        yield f"the loss does not depend on {', '.join(unused[:3])}{more}: these parameters are not updated"
+        yield f"the loss does not depend on {join_first(unused, 3)}: these parameters are not updated"
 
 
 def _note_bandwidth(scenario: Scenario) -> list[str]:
