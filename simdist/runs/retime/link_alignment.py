@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import has_windows
-from simdist.results.compare.assumptions import find_subjects
+from simdist.results.compare.assumptions import find_subjects, format_changes
 from simdist.results.compare.conditions import CONNECTIONS, OVERLAP, Condition, identify_without, is_declared
 from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import join_labels
@@ -19,7 +19,7 @@ from simdist.results.io.run_reader import Run
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
-from simdist.timing.overlap import Dataflow, NoOverlap
+from simdist.timing.overlap import FSDP, Dataflow, NoOverlap, Overlap
 
 #: Overrides of timing settings, by run.
 Changes: TypeAlias = "Mapping[Run, Mapping[str, Any]]"
@@ -41,9 +41,9 @@ def align_link_use(
     kept = {*given, *find_subjects(runs)}
     sentences = []
     if not is_declared(kept, ("overlap",)) and (changes := _match_overlap(runs, simulator)):
-        policy = next(iter(changes.values()))["overlap.policy"]
+        policy = ", ".join(format_changes(next(iter(changes.values()))))
         runs, who = _apply(runs, changes, simulator)
-        sentences += _state(OVERLAP, who, f"overlap.policy={policy}", "overlap.policy=VALUE")
+        sentences += _state(OVERLAP, who, policy, "overlap.policy=VALUE")
     rate = max((rate for run in runs for rate in list_bandwidths(run)), default=None)
     changes = match_connections({run: {} for run in runs}, simulator)
     is_limited = any(_gains(run, own, rate, simulator) for run, own in changes.items())
@@ -83,16 +83,25 @@ def _match_overlap(runs: Sequence[Run], simulator: RunSimulator) -> dict[Run, di
     except InputError:
         return {}
     achieved = {run: simulator.measure_link_use(run).overlaps for run in scenarios}
-    best = max(policies.values(), key=lambda one: (one.overlaps_updates, not isinstance(one, NoOverlap)), default=None)
+    best = max(policies.values(), key=_rank_overlap, default=None)
     if best is None:
         return {}
+    if any(best.problem(simulator.read_settings(run).mesh.shards, True) for run in scenarios):
+        best = FSDP()  # it suits every mesh
     if {*achieved.values()} >= {False, True} and not best.overlaps_updates:
         changes = {"overlap.policy": Dataflow().policy}
         # An earlier release recorded no dependencies, so its runs may gain nothing.
         if any(simulator.measure_link_use(run, changes).overlaps for run in scenarios if achieved[run] is False):
             best = Dataflow()
-    changes = {f"overlap.{key}": value for key, value in best.model_dump(mode="json").items()}
+    keys = {"policy", *(key for one in policies.values() for key in one.model_dump(exclude_defaults=True))}
+    changes = {f"overlap.{key}": value for key, value in best.model_dump(mode="json", include=keys).items()}
     return {run: changes for run, policy in policies.items() if policy != best}
+
+
+def _rank_overlap(policy: Overlap) -> tuple[bool, bool, int, int, str]:
+    """Order policies by how much they overlap. Their text breaks ties, so that the order of the runs does not."""
+    buckets = policy.buckets if isinstance(policy, Dataflow) else 0
+    return policy.overlaps_updates, not isinstance(policy, NoOverlap), buckets, policy.gathered_ahead, repr(policy)
 
 
 def _gains(run: Run, changes: Mapping[str, Any], rate: float | None, simulator: RunSimulator) -> bool:
