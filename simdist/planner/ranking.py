@@ -264,8 +264,7 @@ def rank_methods(
 
     def add_method(candidate: Candidate) -> None:
         try:
-            is_own = candidate.label == OWN_METHOD
-            varied = override(scenario, candidate.settings) if is_own else vary_scenario(base, candidate.settings)
+            varied = vary_scenario(scenario if candidate.label == OWN_METHOD else base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
                 chosen, scenarios[candidate.label], planned = plan_fastest_form(candidate, varied, planner)
                 add_row(chosen, *planned)
@@ -481,7 +480,7 @@ def _find_target_setting(
         overhead = estimate_seconds(n) - n * local
     else:
         local = measure_local_step(estimate)
-        overhead = estimate.steps * (estimate.step_seconds - local)
+        overhead = current * (estimate.step_seconds - local)
     if useful / target <= local:
         return TargetSetting(key, current, None, useful / local)
     interval = max(candidate.min_interval, math.ceil(overhead / (useful / target - local)))

@@ -154,6 +154,13 @@ def test_a_subclass_ties_with_the_row_of_its_method(select):
     assert rows["As configured"].settings["optimizer.form"] == "gather"
 
 
+def test_the_users_method_is_ranked_on_its_steady_period_despite_given_steps(select):
+    select()
+    settings = {"compression.replicas": {"name": "powersgd", "rank": 1, "start": 1000}}
+    row = index_rows(ranking.rank_methods(build("1Gbit/s,1us", steps=10, **settings)))["As configured"]
+    assert row.plan.step_seconds == pytest.approx(plan(build("1Gbit/s,1us", **settings, **row.settings)).step_seconds)
+
+
 def test_a_start_up_that_costs_the_lead_is_named(select):
     select()
     compression = {"name": "powersgd", "rank": 1, "start": 1000}

@@ -7,6 +7,7 @@ import pytest
 
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES
+from simdist.planner.core import plan
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 
 BY_LABEL = {candidate.label: candidate for candidate in CANDIDATES}
@@ -50,5 +51,16 @@ def test_micro_batches_amortize_the_reduction(find, accumulate):
     [("DiLoCo", 0.5, 7, 21 / 41), ("Streaming DiLoCo", 0.5, 24, 72 / 109), ("DiLoCo", 0.75, None, 0.75)],
 )
 def test_local_steps_amortize_the_synchronization(find, label, target, interval, utilization):
-    found = find(label, lambda every: 25 / 3, target, ends=[4.0, 8.0, 25.0])
+    found = find(label, lambda every: 4.13, target, ends=[*range(4, 400, 4), 413])
     assert found == pytest.approx((100, interval, utilization))
+
+
+def test_the_interval_does_not_grow_with_the_rounds_that_a_plan_covers():
+    small = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 256, "mesh.replicas": 2}
+    settings = {**small, "mesh.shards": 1, "network.bandwidth": "1Gbit/s", "network.topology": "star"}
+    (base,) = build_plan_scenarios("gpt2-124m", {**settings, "schedule": {"name": "diloco", "every": 10}}, {}).values()
+    plans = [plan(base), plan(vary_scenario(base, {"evaluation.swa": {"start": 1, "every": 7}}))]
+    assert [one.steps for one in plans] == [10, 70]
+    plain, averaged = (ranking._find_target_setting(BY_LABEL["DiLoCo"], one, 0.3, None).value for one in plans)
+    assert plain > 1
+    assert averaged == pytest.approx(plain, rel=0.1)
