@@ -118,7 +118,8 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         # Files and users' code may give another network for the same settings.
         if self.has_own_links or self.trace is not None or not is_built_in(self):
             return self._build_network(workers)
-        key = threading.get_ident(), type(self), workers, vars(self)  # networks search for their routes on demand
+        orders = [list(value) for value in vars(self).values() if isinstance(value, dict)]  # which == ignores
+        key = threading.get_ident(), type(self), workers, vars(self), orders  # networks search for routes on demand
         recent = _recent_networks if workers <= _MAX_SMALL_WORKERS else _recent_large_networks
         for known, network in tuple(recent):
             if known == key:

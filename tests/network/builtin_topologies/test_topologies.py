@@ -12,7 +12,7 @@ import pytest
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.named_config import to_plain_data
-from simdist.network import FromFile, Topology, topologies
+from simdist.network import FromFile, Topology, Wan, topologies
 from simdist.registry import get_doc_summary
 from tests.network.catalogue import SAMPLES, Sample, crossed, each_sample
 
@@ -164,3 +164,9 @@ def test_a_user_s_own_clusters_must_have_all_hosts() -> None:
 
     with pytest.raises(InputError, match=r"clusters\(2\).*'custom'.*'right'"):
         Apart().network(2)
+
+
+def test_a_network_is_reused_only_for_regions_in_the_same_order() -> None:
+    first = Wan(regions={"a": 1, "b": 3}).network(4)
+    assert Wan(regions={"a": 1, "b": 3}).network(4) is first
+    assert Wan(regions={"b": 3, "a": 1}).network(4).islands != first.islands
