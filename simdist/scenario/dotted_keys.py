@@ -10,6 +10,7 @@ from simdist.compat.keys import DOTTED_KEYS
 from simdist.errors import InputError
 from simdist.network.topology import Topology
 
+_SOFTWARE_KEYS = frozenset({"software", "attention_kernel", "fit", "loss_chunks", "fused_optimizer", "contention"})
 #: Maps each section to its selector key (which picks the class) and to the keys that all its classes share.
 SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "workload": ("name", frozenset()),
@@ -25,7 +26,7 @@ SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "overlap": ("policy", frozenset()),
     "engine": ("name", frozenset({"device", "threads", "chunk"})),
     # ``profile`` is not shared, because it was measured on a specific device.
-    "compute": ("device", frozenset({"software", "mfu", "mbu", "codec", "speeds", "groups", "stragglers"})),
+    "compute": ("device", _SOFTWARE_KEYS | {"mfu", "mbu", "codec", "speeds", "groups", "stragglers"}),
     "compute.stragglers": ("name", frozenset()),
 }
 
@@ -40,6 +41,13 @@ def canonicalize_key(key: str, value: Any) -> str:
     if key in SECTION_SELECTORS and isinstance(value, str):
         return f"{key}.{SECTION_SELECTORS[key][0]}"
     return DOTTED_KEYS.get(key, key)
+
+
+def merge_overrides(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    """Return both sets of overrides, without the ``earlier`` keys that ``later`` sets, even inside a mapping."""
+    leaves = tuple(f"{leaf}." for key, value in later.items() for leaf in _list_leaves(key, value))
+    kept = {key: value for key, value in earlier.items() if not f"{canonicalize_key(key, value)}.".startswith(leaves)}
+    return {**kept, **later}
 
 
 def check_disjoint_keys(fixed: Mapping[str, Any], over: Mapping[str, Sequence[Any]]) -> None:

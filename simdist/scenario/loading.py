@@ -19,7 +19,7 @@ from simdist.files.folder_format import check_folder
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.registry import load_file
-from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys, merge_overrides
 from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
 from simdist.scenario.stored_models import restore_model
@@ -91,7 +91,7 @@ def load_scenario(path: str, overrides: Sequence[str] = ()) -> Scenario:
 def extend_sweep(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list[Any]]) -> Sweep:
     """Return a copy of a sweep with more overrides for all runs (``fixed``) and more keys to vary (``over``).
 
-    A fixed key in a section that is also varied is applied to each run together with the varied values, because the
+    A fixed key in a section that the sweep varies or fixes is applied to each run with those values, because the
     keys can depend on each other: an optimizer is invalid without its learning rate. Other fixed keys are applied to
     the base scenario immediately.
 
@@ -101,10 +101,10 @@ def extend_sweep(sweep: Sweep, fixed: Mapping[str, Any], over: Mapping[str, list
     over = {**sweep.over, **over}
     check_disjoint_keys(fixed, over)
     check_method_keys(sweep.methods, fixed, over)
-    sections = {key.partition(".")[0] for keys in (over, *sweep.methods.values()) for key in keys}
+    sections = {key.partition(".")[0] for keys in (over, sweep.fixed, *sweep.methods.values()) for key in keys}
     per_point = {key: value for key, value in fixed.items() if key.partition(".")[0] in sections}
     for_base = {key: value for key, value in fixed.items() if key not in per_point}
-    data = {"base": override(sweep.base, for_base), "over": over, "fixed": {**sweep.fixed, **per_point}}
+    data = {"base": override(sweep.base, for_base), "over": over, "fixed": merge_overrides(sweep.fixed, per_point)}
     return validate_settings(Sweep, {**data, "name": sweep.name, "methods": sweep.methods})
 
 

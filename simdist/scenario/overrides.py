@@ -7,8 +7,8 @@ Overrides have YAML values and can be given in any order. Selector keys pick the
 
 Changing a selector resets its section to the new class's defaults before the other overrides apply. Only keys that all
 classes share keep their values, and only if those differ from the old class's defaults (network: bandwidth, latency,
-collectives, mode; engine: device, threads, chunk; compute: software, mfu, mbu, codec, speeds, stragglers). Optimizers
-share no keys, because a learning rate does not transfer between optimizers.
+collectives, mode; engine: device, threads, chunk; compute: the software's settings, mfu, mbu, contention, codec,
+speeds, stragglers, and tf32 if supported). Optimizers share no keys, because a learning rate does not transfer.
 """
 
 from __future__ import annotations
@@ -133,6 +133,8 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
             if key == "network.topology" and _has_own_links(changes[key]):
                 shared = shared - {"bandwidth", "latency"}
             parent[last] = {k: parent[last][k] for k in shared if getattr(previous, k) != _default(previous, k)}
+            if section == "compute" and previous.uses_mfu:  # A given MFU may equal the default.
+                parent[last]["mfu"] = previous.mfu
             if isinstance(previous, RailOptimised):
                 parent[last] |= {
                     k: getattr(previous, source) for k, source in INTRA_SERVER_KEYS.get(str(changes[key]), {}).items()
@@ -142,6 +144,8 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
     changed = validate_settings(type(scenario), data)
+    if changes.keys() & {"compute", "compute.device", "compute.tf32"} == {"compute.device"} and scenario.compute.tf32:
+        changed = override(changed, {"compute.tf32": "tf32" in changed.compute.sheet.peaks})
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
     return keep_attached_config(scenario, changed)

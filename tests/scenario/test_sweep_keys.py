@@ -134,3 +134,46 @@ def test_a_function_in_a_method_is_saved_by_its_import_path(scenario: str) -> No
     assert "sweep.runner:expand_sweep" in Sweep(base=base, methods={"a": {"workload.model": expand_sweep}}).to_yaml()
     with pytest.raises(InputError, match="lambda"):
         Sweep(base=base, methods={"a": {"workload.model": lambda: None}}).to_yaml()
+
+
+@pytest.mark.parametrize(
+    ("fixed", "given"),
+    [
+        ({"optimizer.lr": 0.01}, "optimizer.lr=0.1"),
+        ({"optimizer": {"name": "sgd", "lr": 0.01}}, "optimizer.lr=0.1"),
+        ({"optimizer.lr": 0.01}, "optimizer={name: sgd, lr: 0.1}"),
+    ],
+)
+def test_set_replaces_a_fixed_value_and_keeps_the_others(scenario: str, fixed: dict[str, Any], given: str) -> None:
+    sweep = Sweep(base=load_scenario(scenario), fixed={**fixed, "optimizer.weight_decay": 0.5}, over={"seed": [0, 1]})
+    Path(scenario).write_text(sweep.to_yaml())
+    found = [point.scenario.to_dict()["optimizer"] for point in expand_sweep(load_sweep(scenario, [given], []))]
+    assert [(one["lr"], one["weight_decay"]) for one in found] == [(0.1, 0.5)] * 2
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "software: eager, mfu: 0.4",
+        "attention_kernel: flash1, tf32: true, contention: 0, loss_chunks: 4, fused_optimizer: true, fit: 2",
+    ],
+)
+def test_swept_devices_keep_the_software_settings(scenario: str, settings: str) -> None:
+    Path(scenario).write_text(load_scenario(scenario, [f"compute={{{settings}}}"]).to_yaml())
+    h100, a100 = expand_sweep(load_sweep(scenario, [], ["compute.device=h100,a100"]))
+    assert dict(a100.scenario.compute) == {**dict(h100.scenario.compute), "device": "a100"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_kept"),
+    [
+        (["compute.device=cpu-core"], False),
+        (["compute.device=a100", "compute.tf32=false"], False),
+        (["compute.device=a100", "compute={mbu: 0.5}"], False),
+        (["compute.device=custom", "compute.peak_flops=1e12"], False),
+        (["compute.device=custom", "compute.peak_flops=1e12", "compute.peaks.tf32=1e11"], True),
+    ],
+)
+def test_tf32_is_kept_if_supported_and_not_replaced(scenario: str, changes: list[str], is_kept: bool) -> None:
+    Path(scenario).write_text(load_scenario(scenario, ["compute={tf32: true}"]).to_yaml())
+    assert load_scenario(scenario, changes).compute.tf32 == is_kept
