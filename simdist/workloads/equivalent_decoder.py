@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from simdist.workloads.decoder import Decoder
+from simdist.workloads.gpu_kernels.substitution import names_eager_attention
 from simdist.workloads.transformers import Transformers
 
 #: Model types whose blocks consist of RMSNorm, rotary grouped-query attention and a gated MLP.
@@ -27,6 +28,7 @@ def find_equivalent_decoder(workload: Transformers) -> Decoder | None:
         vocabulary=config.vocab_size,
         biases=biases.pop(),
         tied=config.tie_word_embeddings,
+        attention="written_out" if names_eager_attention(config) else "fused",
         context=workload.context,
         batch=workload.batch,
         corpus=workload.corpus,

@@ -10,7 +10,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import simdist
 from simdist.errors import InputError
 from simdist.workloads import Transformers, hugging_face
+from simdist.workloads.equivalent_decoder import find_equivalent_decoder
 from simdist.workloads.flops import FlopCounter
+from simdist.workloads.fused_kernel_memory import fusing_loss
 from simdist.workloads.gpu_kernels import attention, experts, scans
 from simdist.workloads.module_adapter.module_task import ModuleTask
 from simdist.workloads.module_adapter.shape_copy import trace_shapes
@@ -196,3 +198,16 @@ def test_initial_values_that_share_memory_stay_independent(build):
 
 def test_layers_that_are_dropped_at_random_are_sampled_on_several_batches(build):
     assert any("batches differ" in note for note in build("opt", "cpu", 8, layerdrop=0.5).notes)
+
+
+def test_a_fused_loss_saves_memory_after_an_unfused_one_was_measured(build):
+    task = build("mistral")
+    unfused = task.footprints(torch.bfloat16, "none")
+    with fusing_loss(True):
+        assert task.footprints(torch.bfloat16, "none")[-1].kept < unfused[-1].kept
+
+
+@pytest.mark.parametrize(("kernel", "expected"), [(None, "fused"), ("sdpa", "fused"), ("eager", "written_out")])
+def test_the_decoder_for_tensor_parallelism_follows_the_named_attention(kernel, expected):
+    workload = Transformers(model="llama", config={"attn_implementation": kernel} if kernel else {})
+    assert find_equivalent_decoder(workload).attention == expected

@@ -18,6 +18,7 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
+from simdist.workloads.fused_kernel_memory import is_loss_fused
 from simdist.workloads.label_counts import LabelCounter, shifts_labels
 from simdist.workloads.lora import save_adapter
 from simdist.workloads.module_adapter.activation_memory import module_footprints
@@ -276,7 +277,7 @@ class ModuleTask(Task):
 
             return self._loss_caller.loss(call_module, tree_map(prepare_input, batch))
 
-        key = dtype, checkpointing, self.output_dtype
+        key = dtype, checkpointing, self.output_dtype, is_loss_fused()
         if key not in self._footprints:
             segments = self.stretches or ()
             self._footprints[key] = module_footprints(self.module, segments, batch, run, dtype, checkpointing)
