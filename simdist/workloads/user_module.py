@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
@@ -192,6 +193,10 @@ class ModuleWorkload(Workload):
         if held_out is not None:
             dataset = self._load_dataset(loan, held_out, "validation", getattr(dataset, "classes", None))
             validation_data = data(dataset, held_out, take=None, validation_fraction=1.0)
+            # Reading on to see whether more follow could fail, or advance a source that the training data shares.
+            if isinstance(dataset, islice) and validation_data.examples == self.validation_batches * VALIDATION_BATCH:
+                note = f"validation stops after the first {validation_data.examples} examples"
+                validation_data.notes += (f"{note}; if the iterable has more, raise workload.validation_batches",)
         called = {"loss": self.loss, "metrics": self.metrics}
         loan.borrow(module, *(resolve_callable(path, what) for what, path in called.items() if path is not None))
         select = drop_metadata(module, self.partition, self.target)

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from simdist.errors import InputError, RunError
+from simdist.workloads import ModuleWorkload
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from tests.workloads import user_datasets as user
 
@@ -223,3 +224,25 @@ def test_pictures_and_texts_are_hashed_without_their_addresses() -> None:
 
     hashes = {data([Picture() for _ in range(20)], collate=collate).sha256() for _ in range(3)}
     assert len(hashes) == 1
+
+
+def linear() -> torch.nn.Module:
+    return torch.nn.Linear(3, 2)
+
+
+@pytest.mark.parametrize(
+    ("validation", "batches", "expected"),
+    [
+        (user.Endless, 2, ["validation stops after the first 16 examples"]),
+        (user.generator, 2, ["validation stops after the first 16 examples"]),
+        (user.Stream, 8, []),
+        (user.Items, 2, ["validation uses 16 of 60 examples"]),
+    ],
+)
+def test_a_validation_set_that_is_cut_gets_a_note(validation: Any, batches: int, expected: list[str]) -> None:
+    loss = "torch.nn.functional:cross_entropy"
+    workload = ModuleWorkload(
+        model=linear, loss=loss, dataset=user.Items, validation=validation, validation_batches=batches
+    )
+    notes = workload.build(0, torch.float32, CPU).notes
+    assert [note.partition(";")[0] for note in notes if note.startswith("validation")] == expected
