@@ -157,7 +157,7 @@ class NcclTree(DoubleBinaryTree):
         edges, group = base.edges, _build_cost_model(members, self.homes, self.cards, self.gpu, self.cpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.homes), known=self.far)
+            hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.homes), known=self.far, tree=edges)
             return group.tree_seconds(self.protocol, payload_bytes, transfer_seconds, hops, choosing=not self.far)
 
         return base._replace(seconds=seconds, window=self.buffer, as_known=not self.far)

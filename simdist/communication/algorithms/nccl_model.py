@@ -13,7 +13,9 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, TypeAlias
 
-from simdist.communication.algorithms.pipelining import Floats
+import numpy as np
+
+from simdist.communication.algorithms.pipelining import Edges, Floats
 from simdist.communication.algorithms.transfers import BoolArray
 
 Gpu: TypeAlias = Literal["v100", "a100", "h100", "b200"]
@@ -161,7 +163,7 @@ class NcclCostModel(NamedTuple):
         depth = self.servers.bit_length() - 1
         within = (self.members // self.servers - 1) * hops.intra_server_hop(_HOP_CORRECTION * _NVLINK["tree"][protocol])
         latency = _BASE["tree"][protocol] + 2 * (
-            within + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][protocol])
+            within + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][protocol], depth)
         )
         return seconds + latency * 1e-6
 
@@ -170,7 +172,7 @@ class NcclCostModel(NamedTuple):
         depth = self.servers.bit_length() - 1
         latency = (
             _BASE["pat"][SIMPLE]
-            + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][SIMPLE] / 3.5)
+            + depth * hops.inter_server_hop(_HOP_CORRECTION * _NET["tree"][SIMPLE] / 3.5, depth)
             + self.members * _PAT_RANK_LATENCY
         )
         return carrying / 0.75 + latency * 1e-6
@@ -178,7 +180,7 @@ class NcclCostModel(NamedTuple):
     def all_to_all_seconds(self, carrying: float, hops: HopLatencies) -> float:
         """Return the duration of an all-to-all, which NCCL does not model: transfer, one hop and a per-rank cost."""
         hop = (
-            hops.inter_server_hop(_HOP_CORRECTION * _NET["ring"][SIMPLE])
+            hops.inter_server_hop(_HOP_CORRECTION * _NET["ring"][SIMPLE], 1)
             if self.servers > 1
             else hops.intra_server_hop(_NVLINK["ring"][SIMPLE])
         )
@@ -192,16 +194,17 @@ class NcclCostModel(NamedTuple):
 
     def nvls_seconds(self, payload_bytes: int, carrying: float, hops: HopLatencies) -> float:
         """Return the seconds of an NVLink SHARP (in-switch) all-reduce, including the trees between servers."""
+        depth = self.servers.bit_length() - 1
         latency, min_seconds = hops.intra_server_hop(_NVLS_WITHIN), 0.0
         if self.servers > 1:
             max_rate = self.channels * _NVLS_TREE[self.gpu][self.servers > 2]
             min_seconds = payload_bytes / 1e9 * 2 * (self.members - 1) / self.members / max_rate
-            latency += 2 * (self.servers.bit_length() - 1) * hops.inter_server_hop(_NVLS_ACROSS)
+            latency += 2 * depth * hops.inter_server_hop(_NVLS_ACROSS, depth)
         seconds = max(carrying, min_seconds)
         modeled = seconds + latency * 1e-6
         in_flight = min(payload_bytes, self._nvls_bytes_in_flight(payload_bytes))
         # Pipeline stages: through the NVLink switch, or up and down the trees.
-        stages = max(1, 2 * (self.servers.bit_length() - 1))
+        stages = max(1, 2 * depth)
         fill_seconds = stages * seconds * in_flight / payload_bytes if payload_bytes else 0.0
         return modeled + min(fill_seconds, _MAX_FILL_FRACTION * modeled)
 
@@ -230,27 +233,34 @@ class NcclCostModel(NamedTuple):
 
 
 class HopLatencies(NamedTuple):
-    """Mean simulated hop latencies within and between servers, in microseconds."""
+    """Mean hop latencies within and between servers, and the slowest if the latter differ, in microseconds."""
 
     intra_server: float
     inter_server: float
+    slowest: float = 0.0
 
     @classmethod
-    def from_edges(cls, latency: Floats, crossing: BoolArray, *, known: bool) -> HopLatencies:
+    def from_edges(
+        cls, latency: Floats, crossing: BoolArray, *, known: bool, tree: Edges | None = None
+    ) -> HopLatencies:
         """Average the connections' latencies (seconds) separately within servers and, where ``crossing``, between.
 
         A mean is zero if there are no such connections. Both are zero if ``known`` is false, as during NCCL's algorithm
-        selection, which ignores the network's latency.
+        selection, which ignores the network's latency. The sorted edges of a ``tree`` are crossed in both directions.
         """
         if not known:
             return cls(0.0, 0.0)
-        kinds = (latency[~crossing], latency[crossing])
-        return cls(*(float(values.sum()) / values.size * 1e6 if values.size else 0.0 for values in kinds))
+        across = latency[crossing]
+        hops = cls(*(float(x.sum()) / x.size * 1e6 if x.size else 0.0 for x in (latency[~crossing], across)))
+        if not across.size or across.min() == across.max():
+            return hops
+        back = across if tree is None else across[np.lexsort((tree.source[crossing], tree.target[crossing]))]
+        return hops._replace(slowest=float((across + back).max()) / 2 * 1e6)
 
     def intra_server_hop(self, least: float) -> float:
         """Return the intra-server hop latency in microseconds, but no less than ``least``."""
         return max(self.intra_server, least)
 
-    def inter_server_hop(self, least: float) -> float:
-        """Return the inter-server hop latency in microseconds, but no less than ``least``."""
-        return max(self.inter_server, least)
+    def inter_server_hop(self, least: float, depth: int = 0) -> float:
+        """Return microseconds per inter-server hop: at least ``least``, and ``depth`` hops cover the slowest edge."""
+        return max(self.inter_server, least, self.slowest / depth if depth else 0.0)

@@ -74,9 +74,8 @@ class Nvls(Plan):
         edges, crossing = _connections(self.servers, group.nvls_units)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
-            return group.nvls_seconds(
-                payload_bytes, transfer_seconds, HopLatencies.from_edges(latency, crossing, known=self.far)
-            )
+            hops = HopLatencies.from_edges(latency, crossing, known=self.far, tree=edges)
+            return group.nvls_seconds(payload_bytes, transfer_seconds, hops)
 
         return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds)
 

@@ -6,10 +6,12 @@ import math
 from collections.abc import Callable
 from itertools import product
 
+import numpy as np
 import pytest
 
 from simdist.communication.algorithms import Plan, collectives_named
-from simdist.communication.algorithms.nccl import NcclPat
+from simdist.communication.algorithms.nccl import NcclAllToAll, NcclPat, NcclTree
+from simdist.communication.algorithms.nvls import Nvls
 from simdist.network import Network, RailOptimised, Star, TwoLevel, Wan
 from simdist.timing.collectives.selection import AlgorithmSelector
 
@@ -252,3 +254,32 @@ def test_pat_sends_one_window_per_connection_and_round_trip(op: str) -> None:
     *_, seconds = priced(ocean, op, size)
     per_peer = size * 3 / 4 / 2
     assert seconds(NcclPat(gpu="h100")) == pytest.approx(per_peer / (2 * MiB) * 0.16 / 0.75, rel=0.01)
+
+
+def time_without_transfer(plan: Plan, op: str, latencies: np.ndarray) -> float:
+    stream = plan.stream(op, 64, len(latencies), 0)
+    return stream.seconds(0.0, latencies[stream.edges.source, stream.edges.target])
+
+
+SERVERS = tuple(rank // 2 for rank in range(128))
+TREE = NcclTree(protocol=0, gpu="h100")
+
+
+@pytest.mark.parametrize(
+    ("plan", "op", "crossings"),
+    [
+        (TREE, "all_reduce", 2),
+        (Nvls(servers=SERVERS, gpu="h100"), "all_reduce", 2),
+        (NcclPat(gpu="h100"), "all_gather", 1),
+        (NcclAllToAll(servers=(), cards=(), gpu="h100"), "all_to_all", 1),
+    ],
+)
+def test_collectives_wait_for_a_distant_server(plan: Plan, op: str, crossings: int) -> None:
+    is_distant = np.array(SERVERS) == 0
+    latencies = np.where(is_distant[:, None] != is_distant, 0.05, 2e-6)
+    assert time_without_transfer(plan, op, latencies) == pytest.approx(crossings * 0.05, rel=0.01)
+
+
+def test_a_tree_pays_each_direction_of_an_asymmetric_link_once() -> None:
+    latencies = np.array([[0.0, 0.01], [0.09, 0.0]])
+    assert time_without_transfer(TREE, "all_reduce", latencies) == pytest.approx(0.1, rel=0.01)
