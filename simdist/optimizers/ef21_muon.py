@@ -175,7 +175,7 @@ class EF21Muon(MuonBase):
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, EF21MuonState]:
         # Memory traffic: one write and one read each of the difference, the sent message and the received mean.
-        size = stack.local_numel
+        size = stack.local_numel // stack.count * len(stack.names)
         await record_compute(
             worker, "compress", grad.dtype, Cost(3.0 * size, 6.0 * size, "elementwise"), compressed=size
         )
@@ -197,8 +197,8 @@ class EF21Muon(MuonBase):
             await record_estimate_diagnostics(stack, worker, state.momentum, state.own, state.estimate)
         if self.server is None:
             return model, state
-        cost = Cost(2.0 * stack.local_numel, 4.0 * stack.local_numel, "elementwise")
-        await record_compute(worker, "model", x.dtype, cost, compressed=stack.local_numel)
+        cost = Cost(2.0 * size, 4.0 * size, "elementwise")
+        await record_compute(worker, "model", x.dtype, cost, compressed=size)
         return self._apply_server_update(stack, x, model, int(state.step), worker), state._replace(model=model)
 
     async def _exchange_differences(
@@ -211,7 +211,8 @@ class EF21Muon(MuonBase):
         codec, step, real = self.compressor, int(state.step), non_padding_mask(stack, difference, worker)
         if self.rank is not None:
             cost = low_rank_cost(stack, self.rank)
-            await record_compute(worker, "low rank", difference.dtype, *cost, compressed=stack.local_numel)
+            size = stack.local_numel // stack.count * len(stack.names)
+            await record_compute(worker, "low rank", difference.dtype, *cost, compressed=size)
             basis = state.basis
             if not self.warm_start:
                 basis = sample_basis(stack, self.rank, difference, worker, step)

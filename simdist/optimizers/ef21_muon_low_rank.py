@@ -30,9 +30,9 @@ def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
     """Return the cost of low-rank compression: two matmuls, a QR, and multiplying out every replica's factors."""
     rows, n = stack.rows, stack.shape[1]
     return (
-        matmul_cost(rows, rank, n, 2 * stack.count),
-        householder_qr_cost(rows, rank, stack.count),
-        matmul_cost(rows, n, rank, stack.mesh.replicas * stack.count),
+        matmul_cost(rows, rank, n, 2 * len(stack.names)),
+        householder_qr_cost(rows, rank, len(stack.names)),
+        matmul_cost(rows, n, rank, stack.mesh.replicas * len(stack.names)),
     )
 
 

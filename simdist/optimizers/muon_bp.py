@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.base import Stack, optimizers
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.spectral import Scale, update_scale
@@ -79,6 +80,7 @@ class MuonBP(MuonBase):
         else:
             m = stack.rows
             rate *= 1.0 if self.block_lr is None else self.block_lr / self.lr
-            orthogonal = await self.orthogonalise(direction, worker)
+            real = direction.narrow(-3, 0, len(stack.names))
+            orthogonal = pad_batch(await self.orthogonalise(real, worker), -3, stack.count)
         step = rate * update_scale(self.scale, m, n, min(m, n))
         return self.decayed(stack, x, lr) - step * orthogonal, MuonBPState(momentum, state.step + 1)

@@ -50,6 +50,23 @@ def test_what_a_worker_passes_over_does_not_grow_with_replicas() -> None:
     assert moved[1:] == [pytest.approx(moved[0])] * 2
 
 
+@pytest.mark.parametrize(
+    ("settings", "kinds"),
+    [
+        ({"name": "muon_bp"}, {"newton_schulz"}),
+        ({"name": "ef21_muon", "rank": 1, "server": "bf16"}, {"compress", "low rank", "model"}),
+    ],
+)
+def test_work_on_own_rows_excludes_dummies(settings: dict[str, Any], kinds: set[str]) -> None:
+    costs = []
+    for form in ("owner", "gather"):  # only owners need padding
+        (_, step), _ = steps_of(scenario((1, 4), optimizer={**settings, "lr": 0.1, "form": form}), META, 2)
+        ops = [op for wave in step for op in wave if isinstance(op, ComputeOp) and op.what in kinds]
+        assert {op.what for op in ops} == kinds
+        costs.append(sorted((op.flops, op.memory_bytes, op.numbers) for op in ops))
+    assert costs[0] == costs[1]
+
+
 class Faulty(Rule):
     """Momentum with a fault: it writes to one of the things that it was given, or draws what nothing keys."""
 
