@@ -167,8 +167,8 @@ class Worker:
         count = len(peers)
         mesh = replace(
             self.mesh,
-            workers=Axis.from_rank("stage_workers", count, index),
-            stages=Axis.from_rank("stages", shape.stages, pipeline.index(self.index)),
+            workers=Axis.from_rank("stage_workers", count, index, self.mesh.workers.label),
+            stages=Axis.from_rank("stages", shape.stages, pipeline.index(self.index), self.mesh.workers.label),
         )
         ops = self.ops.renumber(index, count)
         return replace(self, index=index, count=count, mesh=mesh, ops=ops, peers=peers, pipeline=pipeline)

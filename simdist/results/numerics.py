@@ -142,6 +142,17 @@ def _encodes_padded_stacks(scenario: Mapping[str, Any]) -> bool:
     return any("auxiliary" in one and (is_lossy or one.get("factor_codec")) for one in _iter_sections(scenario))
 
 
+def _sets_exchange_in_stages(scenario: Mapping[str, Any]) -> bool:
+    mesh = scenario.get("mesh")
+    if not isinstance(mesh, Mapping) or 1 in (mesh.get("replicas"), mesh.get("stages", 1)):
+        return False
+    return bool(mesh.get("one_hop") or mesh.get("send_padding", mesh.get("matrix_batches") == "owners"))
+
+
+def _uses_muon_bp(scenario: Mapping[str, Any]) -> bool:
+    return any(one.get("name") == "muon_bp" and one.get("form") == "owner" for one in _iter_sections(scenario))
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
@@ -157,6 +168,8 @@ CORRECTIONS = (
     Correction(5, "fine-tuning records are labeled by their turns, and their losses are per token", _may_have_records),
     Correction(5, "a module's validation loss is per label and includes a partial batch", _trains_module),
     Correction(6, "replicas encode their factors without the matrices that pad a stack", _encodes_padded_stacks),
+    Correction(7, "mesh.one_hop and mesh.send_padding apply to pipeline stages", _sets_exchange_in_stages),
+    Correction(7, "MuonBP's block steps skip padding, which can round differently on several threads", _uses_muon_bp),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 
