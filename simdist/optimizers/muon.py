@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from abc import ABC
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
@@ -70,7 +70,8 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
         # Estimate time in the dtype that the reference implementations use.
-        iterates = "kernel" not in given and "ns_dtype" not in given
+        kernel = given.get("kernel") if isinstance(given, Mapping) else None
+        iterates = ("kernel" not in given or kernel == "newton_schulz") and "ns_dtype" not in given
         return super().to_plan(given) | ({"ns_dtype": "bfloat16"} if iterates else {})
 
     @model_validator(mode="after")
