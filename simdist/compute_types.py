@@ -55,7 +55,7 @@ class CodingCost:
     numbers: int = 0
 
     def __add__(self, other: CodingCost) -> CodingCost:
-        """Return the cost of running both operations in sequence on the same elements."""
+        """Return the total cost of two consecutive compression stages on one tensor, such as top-k and then a cast."""
         return CodingCost(
             self.flops + other.flops,
             self.memory_bytes + other.memory_bytes,
@@ -66,18 +66,17 @@ class CodingCost:
 
 @dataclass(frozen=True)
 class GradientReadiness:
-    """When one parameter's gradient becomes ready during backward, used to simulate DDP's overlap of communication.
+    """The point in backward at which a parameter's gradient is ready, used to simulate DDP's overlap of communication.
 
-    A segment is a contiguous part of backward within one FSDP unit. A transformer block has one; the root unit can
-    have two, one for the output head and one for the embedding.
+    A segment is a contiguous part of backward within one FSDP unit. A transformer block has one; the root unit can have
+    two, one for the output head and one for the embedding.
 
     Attributes:
         numbers: number of elements in the gradient.
         done: fraction (0 to 1) of the gradient's segment that has run when the gradient is ready.
-        passes_left: which of the unit's segments computes the gradient, counted from the end: 0 is the last, 1 the one
-            before it. Values that are too large select the first segment.
-        registered: 0 if every step uses all parameters. Otherwise DDP fills its buckets in registration order, and this
-            is the parameter's 1-based position in that order.
+        passes_left: how many of the unit's segments follow the gradient's. Too large a value selects the first segment.
+        registered: the parameter's 1-based position in registration order, or 0 if every step uses all parameters.
+            With ``find_unused_parameters``, DDP keeps its buckets in that order instead of sorting them by readiness.
     """
 
     numbers: int
@@ -88,15 +87,15 @@ class GradientReadiness:
 
 @dataclass(frozen=True)
 class Scope:
-    """The model parameters that a logged collective or computation works on, used to simulate when it can start.
+    """The model parameters that a logged collective or computation works on.
 
-    The operation waits only for the gradients of these parameters and for earlier operations on them.
+    In the simulation, the operation waits only for these parameters' gradients and for earlier operations on them.
 
     Attributes:
         parameters: the index of each parameter in the model.
         units: the name of each parameter's FSDP unit.
-        grain: the smallest batch, in parameters, into which the operation can be split so that each batch starts once
-            its own gradients are ready. If it is less than ``len(parameters)``, all parameters must have the same size.
+        grain: the number of parameters per batch if the operation is split. Each batch can start once its own gradients
+            are ready. If ``grain < len(parameters)``, all parameters must have the same size.
         owners: the number of workers that divide the parameters among themselves and compute in parallel.
         is_batched: whether a computation launches its kernels once for all parameters, instead of once for each.
     """
@@ -142,9 +141,9 @@ class PassOperators(NamedTuple):
 
     Attributes:
         attention_flops: The part of the pass's FLOPs that is in fused attention, including masked scores.
-        attention_executed: The FLOPs that attention kernels execute, which skip masked blocks and recompute scores.
+        attention_executed: The FLOPs that attention really executes. Kernels skip masked tiles and recompute scores.
         operands: Elements that matmuls and attention read and write.
-        activations: Output elements of matmuls and attention in forward, or twice as many in backward.
+        activations: Output elements of matmuls and attention in forward. Backward has twice the forward count.
         weights: Elements of the weights and weight gradients.
         calls: Number of matmuls and attention kernels.
         tuned_attention: The part of ``attention_executed`` in kernels that are tuned for the GPU's architecture, such
@@ -153,9 +152,8 @@ class PassOperators(NamedTuple):
         compiled_activations: The part of ``activations`` that is under ``torch.compile`` (launch).
         compiled_calls: The part of ``calls`` that is under ``torch.compile`` (launch).
         logits: The part of ``activations`` that only a cross entropy reads. ``simdist launch`` does not record it.
-        eager_calls: The part of ``calls`` observed outside ``torch.compile`` (launch). The memory traffic around them
-            is counted directly, in ``eager_bytes``. They are left out of ``activations`` and ``weights``, which would
-            estimate that traffic a second time.
+        eager_calls: The part of ``calls`` observed outside ``torch.compile`` (launch). ``activations`` and ``weights``
+            exclude these calls, because ``eager_bytes`` already counts the memory traffic around them.
         eager_bytes: Bytes that the operators between the eager calls read and write, in their own dtypes (launch).
     """
 
@@ -174,14 +172,14 @@ class PassOperators(NamedTuple):
     eager_bytes: float = 0.0
 
     def mark_eager(self) -> PassOperators:
-        """Return a copy of these counts with all matmul and attention calls marked as eager (not ``torch.compile``).
+        """Return a copy that attributes all matmul and attention kernels of this pass to eager mode.
 
-        ``activations`` and ``weights`` become 0, because eager memory traffic is counted in ``eager_bytes`` instead.
+        Eager memory traffic is counted in ``eager_bytes``. So the tensor sizes that would estimate it are set to 0.
         """
         return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
-        """Return the FLOP, element and call counts as if the whole forward or backward ran under ``torch.compile``."""
+        """Return a copy that attributes all work of this pass to ``torch.compile``. The total work stays the same."""
         return self._replace(
             compiled_attention=self.attention_executed - self.tuned_attention,
             compiled_activations=self.activations,
@@ -189,15 +187,15 @@ class PassOperators(NamedTuple):
         )
 
     def serialize(self) -> dict[str, float]:
-        """Return the fields as a dict for JSON, omitting optional ones, such as ``compiled_calls``, that are zero."""
+        """Return this pass's FLOP, memory and kernel counters for JSON. Optional counters are omitted if zero."""
         return {name: total for name, total in self._asdict().items() if total or name not in _OPTIONAL_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
-        """Return the FLOP, element and call counts of running this forward or backward pass ``factor`` times."""
+        """Return the work (FLOPs, memory traffic, kernels) of running this forward or backward ``factor`` times."""
         return PassOperators(*(factor * total for total in self))
 
     def resize_batch(self, factor: float) -> PassOperators:
-        """Return this pass's FLOP and element counts for a batch ``factor`` times as large, with the same weights."""
+        """Return this pass's work for ``factor`` times the batch size. Weight sizes and kernel counts do not scale."""
         operands = factor * max(self.operands - self.weights, 0.0) + min(self.operands, self.weights)
         return self.scale(factor)._replace(operands=operands, weights=self.weights, calls=self.calls)
 
@@ -211,7 +209,7 @@ def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None
 def derive_backward(
     forward: PassOperators, forward_flops: float, backward_flops: float, attention_ratio: float = 2.0
 ) -> PassOperators:
-    """Estimate a backward pass's FLOP, element and kernel counts from those of ``forward`` and both passes' FLOPs.
+    """Estimate the memory traffic, kernel count and attention FLOPs of a backward pass by scaling its forward pass.
 
     The backward pass of a matmul is two matmuls on operands of the same shapes, or one if the weight is frozen.
     ``attention_ratio`` is the ratio of attention's backward to forward FLOPs that ``backward_flops`` assumes.
@@ -231,9 +229,9 @@ def derive_backward(
 
 
 def derive_recomputation(forward: PassOperators, forward_flops: float, flops: float, attention: bool) -> PassOperators:
-    """Estimate the FLOP, element and call counts of the part of ``forward`` that activation checkpointing reruns.
+    """Estimate the work (attention FLOPs, memory traffic, kernels) that activation checkpointing repeats in backward.
 
-    ``flops`` of the pass's ``forward_flops`` are recomputed, including fused attention if ``attention`` is set.
+    The forward pass has ``forward_flops``. The repeated part has ``flops``, and includes attention if ``attention``.
     """
     if not attention:
         forward_flops -= forward.attention_flops
@@ -245,7 +243,7 @@ def derive_recomputation(forward: PassOperators, forward_flops: float, flops: fl
 
 
 def count_attended_keys(length: int, window: int | None = None, causal: bool = True) -> float:
-    """Return the mean number of keys that fused self-attention computes per query, skipping fully masked tiles.
+    """Return the mean number of keys that fused attention scores per query. Fully masked 128 x 128 tiles are skipped.
 
     ``length`` is the sequence length, and ``window`` the most keys that one query attends to, or None for all.
 

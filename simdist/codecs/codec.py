@@ -29,20 +29,20 @@ Payload: TypeAlias = "tuple[Tensor, ...]"
 class Noise(Protocol):
     """A codec's source of randomness: ``noise(shape)`` returns float32 samples, uniform in [0, 1).
 
-    The stream is keyed by the run's seed, the step, the transfer and, for ``random = "own"``, the worker, so every
-    execution engine draws the same numbers. ``decode`` receives the sender's stream from its start. It can therefore
-    regenerate random values instead of receiving them, by drawing the same shapes in the same order. A codec with
-    ``random = "no"`` must not draw.
+    The samples depend on the run's seed, the step and which tensor is sent, but not on how workers are executed. If
+    ``Codec.random`` is ``"own"``, they also depend on the rank. If ``Codec.random`` is ``"no"``, drawing is an error.
+    ``Codec.decode`` gets a generator with the sender's seed. Drawing the same shapes in the same order reproduces the
+    sender's samples, so they need not be sent.
 
-    The samples are on the device of the message. They are drawn on the CPU, so they are the same on every device.
-    Only the built-in codecs' stochastic rounding draws on the GPU.
+    The samples are on the device of the input. They are drawn on the CPU, so they are the same on every device. Only
+    the built-in codecs' stochastic rounding draws on the GPU.
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
         """Return uniform samples in [0, 1) of the given ``shape``, for stochastic rounding or sampling in a codec.
 
-        ``shape`` starts with the leading dimensions of the tensor being encoded: ``[*leading, k]`` gives k samples per
-        vector. More dimensions may follow k, unless ``decode`` will make the same call to regenerate the samples.
+        A codec encodes a batch of vectors ``[*batch, length]``. The shape ``[*batch, k]`` gives k samples per vector.
+        Samples that ``decode`` regenerates must have this form. Other samples may have more dimensions after k.
         """
         ...
 
@@ -67,7 +67,7 @@ class Messages:
 
     @property
     def numbers(self) -> int:
-        """Total number of elements in all messages."""
+        """Total number of elements in this batch of vectors, before encoding."""
         return self.count * self.length
 
     @property
@@ -105,9 +105,10 @@ class Codec(Settings, ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, noise: Noise) -> Payload:
-        """Encode the vectors ``x``, of shape ``[..., length]``, into the tensors to send, whose bytes are counted.
+        """Encode the vectors ``x`` (``[..., length]``) into the tensors to send, whose size sets the simulated traffic.
 
-        Each output must keep the leading dimensions, to allow slicing by vector. ``noise(shape)`` draws from U[0, 1).
+        Each output must keep the leading dimensions of ``x``, so that callers can index one vector's encoding.
+        ``noise(shape)`` returns uniform samples in [0, 1).
         """
 
     @abstractmethod
@@ -117,8 +118,8 @@ class Codec(Settings, ABC):
     def select_for(self, name: str, role: str) -> Codec:
         """Return the codec for the gradient of parameter ``name``, to allow per-layer compression; by default ``self``.
 
-        ``role`` is the kind of parameter: ``matrix``, ``embedding``, ``head`` or ``vector``. It is called only for
-        codecs in a scenario's ``compression`` section; those under ``wire`` encode several parameters at once.
+        ``role`` is ``matrix``, ``embedding``, ``head`` or ``vector``. This method is called only for codecs in the
+        config's ``compression`` section. Codecs in the ``wire`` section encode several parameters at once.
         """
         return self
 
@@ -134,8 +135,8 @@ class Codec(Settings, ABC):
     def to_wire(self, x: Tensor, noise: Noise, slices: bool = False) -> Payload:
         """Encode ``x`` into the tensors to send, first upcasting it to at least float32 if the codec is lossy.
 
-        The upcast keeps scales and integer codes exact. With ``slices``, ``x`` is ``[..., receivers, length]`` and is
-        passed to :meth:`encode_slices`. ``noise`` is the random source for stochastic rounding.
+        In 16 bits, a quantizer's scale factors and integer levels would be inexact. With ``slices``, ``x`` is ``[...,
+        receivers, length]``, and each receiver's slice can be decoded alone (see :meth:`encode_slices`).
         """
         inner = x.dtype if self.lossless(x.dtype) else torch.promote_types(x.dtype, torch.float32)
         encode = self.encode_slices if slices else self.encode
@@ -150,10 +151,7 @@ class Codec(Settings, ABC):
         return {}
 
     def _check_payload_size(self, payload: Payload, x: Tensor) -> None:
-        """Check that the size of ``payload``, the encoding of ``x``, does not depend on the values of ``x``.
-
-        Raises InputError if an earlier vector of the same length and dtype was encoded in a different number of bytes.
-        """
+        """Raise InputError if ``x`` was encoded to another size than earlier vectors of the same length and dtype."""
         size = payload_bytes(payload) // max(1, x.shape[:-1].numel())
         first = self.sizes_seen.setdefault((x.shape[-1], x.dtype), size)
         if size != first:
@@ -221,9 +219,9 @@ class Codec(Settings, ABC):
     def returned(self, total: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
         """Return the tensor that ranks receive from an all-reduce, given ``total``, the sum of their decoded inputs.
 
-        Used only with ``reduction = "sum"``. The default encodes and decodes ``total``. A real all-reduce only adds the
-        payloads, so if that round trip does more than a cast (say, it rescales), override this method to only round
-        ``total`` to the payload's dtype. ``noise()`` creates the random source.
+        This applies only to codecs whose encoded tensors can be added directly (``reduction = "sum"``). The default
+        encodes and decodes ``total``, with ``noise()`` as the random source. A real all-reduce does not encode again.
+        So a codec that does more than cast, say rescale, should override this to only round to the sent dtype.
         """
         return self.round_trip(total, noise)
 
@@ -255,7 +253,7 @@ class Codec(Settings, ABC):
     def round_trip(self, x: Tensor, noise: Callable[[], Noise] | None = None) -> Tensor:
         """Encode and decode ``x``, and return the result, which is what a receiver would see.
 
-        ``noise`` is needed for stochastic codecs. Each call of it must return the same random stream from its start.
+        Stochastic codecs need ``noise``. Every call to ``noise()`` must return a new generator with the same seed.
         """
         restart = noise or (lambda: silent)
         return self.from_wire(self.to_wire(x, restart()), x.shape[-1] if x.ndim else 1, x.dtype, restart())
@@ -272,9 +270,9 @@ def encoding(codec: Codec, sent: Messages) -> CodingCost | None:
 
 
 def decoding(codec: Codec, received: Messages) -> CodingCost | None:
-    """Return the compute cost of decoding and summing the vectors ``received``, or None if neither is needed.
+    """Return the compute cost of decoding a batch of vectors, and of summing them if ``received.summed`` is set.
 
-    Raises InputError if the codec reports an invalid cost.
+    Returns None if ``codec`` is lossless and there is nothing to sum. Raises InputError if the codec's cost is invalid.
     """
     if codec.lossless(received.dtype):
         if not received.summed or received.count == 1:
@@ -320,9 +318,9 @@ class Cast(Codec):
     """Base class for codecs that only change the dtype.
 
     Attributes:
-        accumulate: The precision of the additions in an all-reduce or reduce-scatter. The value ``run`` adds in the
-            model's dtype, like an all-to-all followed by local sums. The value ``wire`` rounds to the sent dtype after
-            every addition. Additions follow a pairwise tree over the ranks; a ring would round differently.
+        accumulate: The precision of the additions in an all-reduce or reduce-scatter. With ``run``, the inputs are
+            cast back to the model's dtype and then added. With ``wire``, each partial sum is rounded to the sent dtype.
+            Additions follow a pairwise tree over the ranks; a ring would round differently.
     """
 
     accumulate: Literal["run", "wire"] = "run"

@@ -41,8 +41,8 @@ class LedgerEntry:
     """One collective or message in the communication log, without its training step and timestamps.
 
     Attributes:
-        axis: the mesh axis. A subgroup is listed under the axis that it restricts, with its own ``group_size``.
-        payload_bytes: size of the full buffer (see :class:`simdist.communication.descriptors.CollectiveOp`).
+        axis: the mesh axis. A subgroup like ``replicas[0,2]`` is listed as ``replicas``, with its own ``group_size``.
+        payload_bytes: encoded size of an all-gather's output, or of one rank's input to any other operation.
         sent_bytes_per_worker: mean bytes sent per rank; may be fractional if the chunks are unequal.
         sent_bytes_total: exact sum over all ranks of all groups.
         workers: the sender and receiver of a message, or the workers of one process group; empty if the entry covers
@@ -77,7 +77,7 @@ class LedgerEntry:
 
 
 class _Rows(NamedTuple):
-    """Consecutive communication log entries of one step, and their (start, end) times or a function yielding them."""
+    """Consecutive communication log entries of one step. ``times`` gives each entry's (start, end), possibly lazily."""
 
     step: int
     entries: Sequence[LedgerEntry]
@@ -174,15 +174,12 @@ class Ledger:
         return self._look_up(ops)[0]
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
-        """Log the collectives among the operations ``ops`` of a step, given the (start, end) seconds of each."""
+        """Log the collectives among a step's operations ``ops``. ``times`` has (start, end) seconds per collective."""
         entries = self.list_entries(ops)
         self._parts.append(_Rows(step, entries, tuple(span for _, span in zip(entries, times, strict=True))))
 
     def defer_step(self, step: int, ops: StepOps, times: Callable[[], Iterable[tuple[float, float]]]) -> None:
-        """Log the collectives among the operations ``ops`` of a training step, but compute their times lazily.
-
-        ``times()`` is called only when the log is read, and yields the (start, end) seconds of each collective.
-        """
+        """Log a step's collectives like :meth:`add_step`, but call ``times()`` only when the log is read."""
         self._parts.append(_Rows(step, self.list_entries(ops), times))
 
     def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
@@ -216,9 +213,9 @@ class Ledger:
         return sent
 
     def count_entries(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Return (log entry, times logged) for each distinct entry, in order, since the device mesh last changed.
+        """Return (entry, count) for each distinct entry of the communication log, in order of first appearance.
 
-        ``occurrences(step)`` is the weight with which a step's entries are counted; by default 1.
+        Steps before the last change of device mesh are ignored. ``occurrences(step)`` is a step's weight; by default 1.
         """
         parts = self._parts[self._first_part :]
         repeats = Counter[int]()
@@ -233,9 +230,10 @@ class Ledger:
         return [(entry, rows[key]) for key, entry in distinct.items()]
 
     def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Return (log entry, count) pairs, merging entries that send the same bytes between the same ranks.
+        """Return (log entry, count) pairs, merging entries that send the same number of bytes between the same ranks.
 
-        Only steps since the device mesh last changed are counted, each ``occurrences(step)`` times; by default once.
+        Steps before the last change of device mesh are ignored. ``occurrences(step)`` is a step's weight; by default 1.
+        For example, a recorded step can stand for many steps of a longer run.
         """
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
         for entry, rows in self.count_entries(occurrences):
@@ -249,7 +247,10 @@ class Ledger:
             yield from zip(repeat(step), entries, times() if callable(times) else times)
 
     def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
-        """Return the log as ``(steps, entries, indices)``: row i is ``entries[indices[i]]`` in step ``steps[i]``."""
+        """Return the communication log as ``(steps, entries, indices)``, with each repeated entry listed only once.
+
+        Row i of the log is ``entries[indices[i]]`` and belongs to training step ``steps[i]``.
+        """
         rows = [entry for part in self._parts for entry in part.entries]
         entries = {id(entry): entry for entry in rows}
         index_of = {key: index for index, key in enumerate(entries)}

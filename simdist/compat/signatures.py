@@ -35,7 +35,10 @@ def init_stack(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_assignment(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Convert deprecated ``Assignment(stack, rule)`` arguments to the current ones and call the real ``init``."""
+    """Call ``init``, the constructor of an optimizer's parameter group (``Assignment``), accepting its old signature.
+
+    ``Assignment(stack, rule)`` becomes ``Assignment(stack.names, stack.shape, stack, rule)``.
+    """
     if len(args) + len(kwargs) == 2:
         kwargs = _name_arguments("stack rule", args, kwargs)
         args = (kwargs["stack"].names, kwargs["stack"].shape)
@@ -61,10 +64,7 @@ def init_job(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Call ``init``, the real ``UnitLayout.__init__``, adding defaults if given the deprecated seven arguments.
-
-    They were ``(name, pieces, groups, buffers, forward_flops, backward_flops, regather)``.
-    """
+    """Call ``init``, the real ``UnitLayout.__init__``, filling in the fields that old seven-argument calls lack."""
     if len(args) + len(kwargs) == 7:
         from simdist.compute_types import FULL_RECOMPUTE
 

@@ -1,7 +1,7 @@
 """Execution of collectives when each OS process hosts a contiguous range (a *block*) of the simulated workers.
 
-There is one class per type of collective. Its constructor encodes the local workers' inputs and lists the tensors to
-exchange with the other processes; ``answers`` then computes each local worker's output.
+Each type of collective has a class. The constructor casts or compresses the local workers' inputs, and lists the
+tensors to exchange with other processes. The method ``answers()`` then computes each local worker's output.
 
 Results are bitwise independent of the number of processes. Sums always add in the same order, and every output is
 contiguous and aligned like a new tensor, because kernels round differently for different strides and alignments.
@@ -70,7 +70,7 @@ class BlockCollective(ABC):
         self.prepare()
 
     def record_descriptors(self, sent: PayloadSize) -> None:
-        """Store the collective's byte and timing records in ``self.ops``; ``sent`` is the size of one rank's input."""
+        """Store the collective's bytes and compression costs in ``self.ops``; ``sent`` is one rank's input size."""
         self.ops = self.coder.ops(sent)
 
     def tensor(self, number: int, place: int) -> Tensor:
@@ -96,7 +96,7 @@ class BlockCollective(ABC):
 
 
 class BlockAllReduce(BlockCollective):
-    """An all-reduce for this process's workers, which applies the codec's rounding to each input and to the sum."""
+    """This process's part of a simulated all-reduce. Any lossy compression affects both the inputs and the sum."""
 
     def prepare(self) -> None:
         for group_index, group in enumerate(self.groups):
@@ -106,14 +106,14 @@ class BlockAllReduce(BlockCollective):
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
         """Start summing ``group``'s inputs across OS processes; return a handle that lists the messages to exchange.
 
-        ``partial`` maps ``(start, stop)`` ranges of the ranks that this process simulates to the sums of their inputs.
+        ``partial[start, stop]`` is the sum of the inputs of that range of ranks. The ranges cover this process's ranks.
         """
         return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
-        """Return the sum of the inputs, after codec rounding, over each ``(start, stop)`` range of ranks in ``nodes``.
+        """Sum the reduction's inputs over each ``(start, stop)`` range of ranks in ``nodes``, after any compression.
 
-        ``group_index`` selects a process group. ``ranks`` are its ranks simulated here, and ``nodes`` partitions them.
+        ``ranks`` are this process's ranks in ``self.groups[group_index]``. The ranges must partition ``ranks``.
         """
         running = self.requests[self.local_position(group_index, ranks[0])].tensor
         if isinstance(running, RunningSum):
@@ -127,7 +127,7 @@ class BlockAllReduce(BlockCollective):
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Turn the sum ``total`` into the output (averaged and rounded as requested) for each rank simulated here."""
+        """Return the output for each of this process's ranks: the sum ``total`` after any averaging and compression."""
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
@@ -140,7 +140,7 @@ class BlockAllReduce(BlockCollective):
 
 
 class BlockReduceScatter(BlockAllReduce):
-    """A reduce-scatter for this process's workers, which applies the codec's rounding to the inputs but not the sum."""
+    """This process's part of a simulated reduce-scatter. Any lossy compression affects the inputs, but not the sum."""
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
         def select(x: Tensor, ranks: range) -> Tensor:
@@ -247,12 +247,12 @@ class BlockAllToAll(BlockCollective):
         return result
 
     def decode_slice(self, payload: Payload, source: int, target: int) -> Tensor:
-        """Decode the chunk of its input that rank ``source`` sent to rank ``target`` in this collective."""
+        """Decode ``payload``, the chunk that rank ``source`` sent to rank ``target`` in this all-to-all."""
         return self.coder.decode(payload, self.slice, self.dtype, GroupRanks([source]), slice_of=target)
 
 
 class BlockBroadcast(BlockCollective):
-    """A broadcast for this process's workers. Every rank, even the root, gets the tensor after the codec's rounding."""
+    """This process's part of a simulated broadcast. Any lossy compression affects all outputs, even the root's."""
 
     def prepare(self) -> None:
         root = self.first.root
@@ -303,9 +303,9 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
 class UnequalCollective:
     """A collective whose tensor size differs between the process groups of a mesh axis, run separately for each group.
 
-    ``parts`` maps the index of each group with workers in this process to (its collective, those workers' local
-    indices). ``count`` is the total number of groups. This process does not know the tensor sizes of the other groups,
-    so the timing records in ``ops`` use the first local group's record as a placeholder for them.
+    The axis has ``count`` groups. ``parts[g]`` is (group g's collective, its workers' indices within this process).
+    Groups without workers in this process are absent, and their sizes are unknown. The attribute ``ops`` lists every
+    group's bytes for the timing simulation. There, the first local group stands in for each absent group.
     """
 
     def __init__(self, parts: dict[int, tuple[BlockCollective, Sequence[int]]], count: int) -> None:
@@ -354,9 +354,9 @@ class LocalGroups:
             ]
 
     def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
-        """Start a collective that has the same tensor size in all process groups, and return its handle.
+        """Start a collective in every process group along one mesh axis, and return a single handle.
 
-        ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
+        ``requests`` has the arguments of each rank that this process simulates. All tensors must have the same size.
         """
         axis = requests[0].axis.name
         if axis not in self._by:
@@ -368,10 +368,7 @@ class LocalGroups:
     def start_by_group(
         self, requests: Sequence[Collective], coder: RequestCodec
     ) -> BlockCollective | UnequalCollective:
-        """Start a collective whose tensor size may differ between process groups, and return its handle.
-
-        ``requests`` has each local worker's arguments to the collective, and ``coder`` encodes their tensors.
-        """
+        """Start a collective like :meth:`start_collective`, but allow each process group its own tensor size."""
         axis = requests[0].axis.name
         sizes = list(map(_get_size, requests))
         if sizes.count(sizes[0]) == len(sizes) or axis not in self._by:

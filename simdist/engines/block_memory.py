@@ -40,11 +40,11 @@ class FlatParts:
 
 @dataclass(eq=False)
 class RunningSum:
-    """The sum so far of the local workers' inputs to one reduction, which replaces those inputs to save memory.
+    """A running sum of this process's inputs to one reduction. Keeping the sum instead of every input saves memory.
 
     ``shape``, ``dtype`` and ``sent`` (encoded bytes and element count) describe one rank's input. Ranks are added
-    pairwise in a binary tree; ``subtrees`` maps the ``(start, stop)`` ranks of the largest complete subtrees, at most
-    two per tree level, to their sums.
+    pairwise in a binary tree. ``subtrees[start, stop]`` is the sum over that range of ranks. For example, after ranks 0
+    to 2 of 4, the keys are ``(0, 2)`` and ``(2, 3)``. At most two sums are kept per tree level.
     """
 
     shape: torch.Size
@@ -53,7 +53,7 @@ class RunningSum:
     subtrees: dict[Subtree, Tensor]
 
     def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
-        """Add ``value``, group rank ``rank``'s input, in rank order. With ``owned``, inputs may be overwritten."""
+        """Add one rank's input to the sum. Callers must go in rank order. ``owned`` allows overwriting the inputs."""
         *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
@@ -79,9 +79,9 @@ def _only_casts(codec: Codec | None) -> TypeGuard[Cast]:
 
 
 class BlockMemory:
-    """One copy of the gathered parameters and gradient sums, which a process's simulated workers share to save memory.
+    """Saves memory by sharing the gathered parameters and one running sum of gradients among a process's workers.
 
-    ``coder_for`` takes a collective's arguments and returns the object that encodes its tensors.
+    Each gradient is compressed before it is added. ``coder_for(request)`` returns the compressor of a collective.
     """
 
     def __init__(self, mesh: MeshShape, coder_for: Callable[[Any], RequestCodec]) -> None:
@@ -109,16 +109,16 @@ class BlockMemory:
     def join_parts(self, parts: Sequence[Tensor], request: AllGather) -> FlatParts | None:
         """Wrap the 1-D tensors ``parts`` as one input to the all-gather ``request``, to avoid concatenating them.
 
-        Returns None if their dtypes differ, or if the codec is more than a cast and so needs one flat buffer.
+        Returns None if their dtypes differ, or if compression needs one flat buffer. A plain dtype cast does not.
         """
         codec = self._coder_for(request).codec
         separable = codec is None or _only_casts(codec)
         return FlatParts(parts) if separable and len({x.dtype for x in parts}) == 1 else None
 
     def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
-        """Return a sum of lower ranks' inputs to the reduction ``request``, to which ``worker`` can add in place.
+        """Return a sum of lower ranks' inputs to a reduction, so that ``worker`` can add its own input in place.
 
-        ``key`` identifies the reduction. Returns None if there is no such sum yet, or if encoding could be lossy.
+        ``key`` identifies the reduction. Returns None if no such sum exists yet, or if inputs are cast or compressed.
         """
         group = self._mesh.group(request.axis.name, worker)
         codec = self._coder_for(request).codec
@@ -133,8 +133,8 @@ class BlockMemory:
     ) -> RunningSum | Tensor:
         """Add ``worker``'s input ``x`` to the running sum of the upcoming reduction ``request``, and return that sum.
 
-        ``key`` identifies the reduction, and ``owned`` allows overwriting ``x``. If the encoded size depends on the
-        values, nothing is summed and ``x`` is returned.
+        ``key`` identifies the reduction, and ``owned`` allows overwriting ``x``. If the reduction uses variable-length
+        compression, nothing is summed and ``x`` is returned.
         """
         coder = self._coder_for(request)
         if isinstance(coder.codec, VariableLengthCodec):

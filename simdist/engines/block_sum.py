@@ -28,7 +28,8 @@ class BlockGroup:
 
     Args:
         members: The global rank of each rank in the group.
-        local, blocks: The range of global ranks that this process hosts, and that of every process.
+        local: The global ranks that this process hosts.
+        blocks: One range of global ranks per process.
         me: The index of this process in ``blocks``.
         machines: The machine of each process, if known.
     """
@@ -64,22 +65,22 @@ def ranks_in_block(members: Sequence[int], block: range) -> range:
 
 
 class _Share(NamedTuple):
-    """The work of one process in a multi-process all-reduce: it sums the flat indices ``elements`` over ``ranks``."""
+    """One OS process's part of an all-reduce: the sum of ``x.flatten()[elements]`` over the simulated ``ranks``."""
 
     ranks: range
     elements: range
 
     def intersect(self, upper: _Share) -> range:
-        """Return the elements of the flattened tensor for which this partial sum contributes to the sum ``upper``.
+        """Return the flat tensor indices that this partial sum has in common with ``upper``, a sum over more ranks.
 
-        Each sum covers only a slice of the tensor. The result is empty unless ``upper`` includes this sum's ranks.
+        The result is empty unless ``upper`` includes this sum's ranks.
         """
         if self.ranks.start not in upper.ranks:
             return range(0)
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
 
     def cut(self, x: Tensor, elements: range) -> Tensor:
-        """Return ``full[elements]`` as a view of ``x``, where ``x`` is ``full[self.elements]`` of a flat tensor."""
+        """Return a view of the slice ``x`` at ``elements``. These indices refer to the whole tensor, not to ``x``."""
         return x.narrow(0, elements.start - self.elements.start, len(elements))
 
 
@@ -92,14 +93,14 @@ _Arrived = Mapping[int, Iterator[Tensor]]
 class BlockSum:
     """A sum of one tensor per rank of ``group``, which the OS processes that host the ranks compute together.
 
-    The caller transports the messages. In each round, it sends the tensors ``self.outgoing[p]`` to each process p,
-    receives those that ``self.incoming[p]`` describes, and passes them to :meth:`receive`. Either dict may be empty.
-    Once ``self.is_complete`` is True, :meth:`total` returns the sum.
+    The caller transports the messages. In each round, it sends the tensors ``self.outgoing[p]`` to each process p.
+    ``self.incoming[p]`` lists the shapes and dtypes to expect from p. Either dict may be empty. The caller passes the
+    received tensors to :meth:`receive`. Once ``self.is_complete`` is True, :meth:`total` returns the sum.
 
     Args:
         partial: Maps ``(start, stop)`` ranges of this process's ranks, in order, to the sum of their tensors.
         dtype: The dtype of the result, which may differ from that of the partial sums.
-        select: Returns the part of a partial sum that the given ranks need. By default, they need all of it.
+        select: ``select(x, ranks)`` returns the part of a partial sum x that ``ranks`` need; by default all of x.
     """
 
     def __init__(
@@ -140,7 +141,7 @@ class BlockSum:
         """Send this process's partial sums (over the ranks that it simulates) to all other processes in one round.
 
         ``select(x, ranks)`` is the part of a partial sum x that the receiving ranks need. The generator yields once to
-        receive the other processes' sums, and stores all in ``self._partial`` for :meth:`total` to add up.
+        receive. Afterwards, ``self._partial`` holds both the local sums and the received sums.
         """
         group = self._group
         own = {node: select(x, group.local) for node, x in self._partial.items()}
@@ -153,9 +154,9 @@ class BlockSum:
         self._partial = own | remote
 
     def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
-        """Run a hierarchical all-reduce among processes: reduce-scatters, then all-gathers. Yields once per round.
+        """Run an all-reduce as reduce-scatters, then all-gathers. Yields whenever processes must exchange messages.
 
-        ``levels`` lists, for each level of the hierarchy, the ranks and the slice of elements that each process sums.
+        ``levels`` comes from :func:`_plan_levels`. Processes reduce within each machine first, then across machines.
         """
         shape = next(iter(self._partial.values())).shape
         # Slices of a contiguous tensor are views, so the messages take no memory of their own.
@@ -170,7 +171,7 @@ class BlockSum:
     def _reduce_scatter(self, lower: _Level, upper: _Level) -> Generator[None, _Arrived, None]:
         """Run one reduce-scatter of a hierarchical all-reduce among processes, replacing the local partial sums.
 
-        ``lower`` and ``upper`` give the ranks and elements that each process has summed before and after it.
+        Process p starts with the partial sums that ``lower[p]`` describes. It ends with those of ``upper[p]``.
         """
         group = self._group
         held = lower[group.me]
@@ -193,7 +194,7 @@ class BlockSum:
     def _all_gather(self, total: Tensor, upper: _Level, lower: _Level) -> Generator[None, _Arrived, Tensor]:
         """Run one all-gather of a hierarchical all-reduce, and return this process's now larger slice of the sum.
 
-        ``upper`` and ``lower`` give each process's slice before and after it. ``total`` is the local slice before.
+        Process p starts with the slice ``upper[p]`` and ends with ``lower[p]``. ``total`` is this process's input.
         """
         me = self._group.me
         held = upper[me]
@@ -208,9 +209,10 @@ class BlockSum:
 
 
 def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
-    """Plan a hierarchical all-reduce of tensors like ``sample`` among processes; return [] if it saves too few bytes.
+    """Plan a hierarchical all-reduce of tensors like ``sample`` among OS processes, which each simulate several ranks.
 
-    Each level (process, machine, whole group) maps every process to the ranks and the slice of elements that it sums.
+    The levels are process, machine and whole group. ``level[p]`` specifies which slice process p sums, and over which
+    ranks. Returns [] if the plan saves too few bytes compared with sending whole tensors to every process.
     """
     ranks = dict(sorted({group.me: group.local, **group.others}.items()))
     count = len(ranks)

@@ -36,7 +36,7 @@ class PayloadSize:
 
     @classmethod
     def of(cls, x: Tensor, lead: int, payload: int) -> PayloadSize:
-        """Return the size of one worker's part of ``x``, which takes ``payload`` bytes once encoded.
+        """Describe one worker's part of ``x`` by its element count, its dtype and its encoded bytes (``payload``).
 
         The first ``lead`` dimensions of ``x`` index workers; ``lead`` is 0 for a single worker's tensor.
         """
@@ -46,13 +46,13 @@ class PayloadSize:
 def phase_costs(
     codec: Codec, request: Collective, sent: PayloadSize, passes: torch.dtype | None = None
 ) -> Sequence[tuple[CodingCost | None, CodingCost | None]]:
-    """Return one rank's (encode, decode) compute costs for the collective ``request`` with input size ``sent``.
+    """Return one rank's (encode, decode) compute costs for each phase of a collective with input size ``sent``.
 
-    An all-reduce that runs as an all-to-all and an all-gather has two pairs, and other collectives one. None means no
-    cost. In a broadcast, all ranks are charged for encoding. Sums that the collective performs natively are free.
+    Most collectives have one phase. An all-reduce may have two: an all-to-all and an all-gather. None means no cost. In
+    a broadcast, all ranks are charged for encoding. Additions inside the backend, as in NCCL's all-reduce, are free.
 
-    ``passes`` is the mixed-precision compute dtype, given only for parameters and gradients. It replaces ``sent.dtype``
-    as the dtype that an all-gather decodes to and a reduce-scatter encodes from.
+    ``passes`` is the mixed-precision compute dtype. An all-gather of parameters decodes to this dtype. A reduce-scatter
+    of gradients encodes from this dtype. The default is ``sent.dtype``.
     """
     count = request.axis.size
     if request.label.wire == "packed":
@@ -77,10 +77,7 @@ def phase_costs(
 
 
 def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) -> ComputeOp | None:
-    """Convert the compute ``cost`` of encoding or decoding a tensor to a record for the time simulation.
-
-    ``purpose`` is ``encode`` or ``decode``; ``tensor`` and ``codec`` are names to log. A cost of None returns None.
-    """
+    """Describe an encoding or decoding ``cost`` for the timing simulation. The strings are labels for the log."""
     if cost is None:
         return None
     return ComputeOp(
@@ -96,7 +93,7 @@ def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) ->
 
 
 def send_op(request: Send, codec: Codec | None, payload: int) -> SendOp:
-    """Return the timing record of a point-to-point send of ``payload`` bytes. ``codec`` is None if it is unencoded."""
+    """Describe a send of ``payload`` bytes for the timing simulation. ``codec`` is None for an unencoded tensor."""
     label = request.label
     x = request.tensor
     codec_label = label.encoding or (codec.label if codec else "none")

@@ -1,4 +1,4 @@
-"""Selects the codec for each tensor sent, and builds timing records for workers' computations, sleeps and waits."""
+"""Helpers to execute workers' operations: choose each sent tensor's codec, and describe local work for timing."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class WireCodecs:
 
     @classmethod
     def from_names(cls, names: Mapping[str, str], seed: int = 0, computes: torch.dtype | None = None) -> WireCodecs:
-        """Build from codec ``names`` like ``{"grads": "int8"}``, a rounding seed and the compute dtype ``computes``."""
+        """Create a run's codecs from ``names`` like ``{"grads": "int8"}``. ``seed`` seeds their stochastic rounding."""
         return cls(dict(names), seed, computes)
 
     @cached_property
@@ -71,7 +71,7 @@ class WireCodecs:
         return {"names": dict(self.names), "seed": self.seed, "computes": self.computes}
 
     def codec(self, label: Label) -> Codec | None:
-        """Return the codec of the collective or send that ``label`` describes, or None if it only gathers metrics."""
+        """Return the codec for the transfer that ``label`` describes, or None for a transfer of metrics only."""
         if label.free:
             return None
         return _PACKED if label.wire == "packed" else self.codecs[self.select_kind(label)]
@@ -97,7 +97,10 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Return the timing record of ``request``: a computation, a sleep, or an async collective's start or wait."""
+    """Describe an operation that sends no data, such as a computation or a sleep, for the timing simulation.
+
+    Starting or waiting for an async collective gives a ``HandleOp``, which is a subclass of ``SleepOp``.
+    """
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(

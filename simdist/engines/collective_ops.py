@@ -31,7 +31,7 @@ def split_subtree(low: int, high: int) -> int:
 
 
 def pairwise_sum(values: Sequence[Tensor]) -> Tensor:
-    """Sum tensors by repeatedly adding adjacent pairs, which fixes the rounding. A single tensor is returned as is."""
+    """Sum tensors by repeatedly adding adjacent pairs, for reproducible rounding. A single tensor is returned as is."""
     level = list(values)
     while len(level) > 1:
         paired = [level[i] + level[i + 1] for i in range(0, len(level) - 1, 2)]

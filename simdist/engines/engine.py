@@ -53,7 +53,7 @@ class BaseEngine(ABC):
         return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
 
     def describe_resources(self) -> str | None:
-        """Return a one-line description of the processes and machines in use, or None if only this process is."""
+        """Return a one-line description of the processes and machines in use, or None for a single-process run."""
         return None
 
     @abstractmethod
@@ -131,9 +131,9 @@ class LocalEngine(Engine):
     def inline(
         cls, program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int, hold: PacingCallback | None = None
     ) -> LocalEngine:
-        """Create the reference engine, which runs the training code ``program`` as one coroutine per worker.
+        """Create an engine that runs the training code ``program`` in this process, as one coroutine per worker.
 
-        ``wiring`` has the codecs for sent tensors. ``hold`` may sleep after each collective, to pace it in real time.
+        ``wiring`` has the codecs for sent tensors. The callback ``hold`` may sleep to slow the run to simulated time.
         """
         resolver = BlockResolver(mesh, wiring, SingleBlockExchange(mesh.workers))
         workers = [inline_worker(mesh, index, seed, resolver.memory) for index in range(mesh.workers)]
@@ -149,10 +149,10 @@ class LocalEngine(Engine):
         hold: PacingCallback | None = None,
         chunk: int | None = None,
     ) -> LocalEngine:
-        """Create an engine that runs the training code ``program`` once, on tensors stacked over all workers.
+        """Create an engine that runs the training code ``program`` for all workers as one batch, on stacked tensors.
 
         It computes the gradients of ``chunk`` workers at a time; with None, as many as fit a memory budget. ``wiring``
-        has the codecs for sent tensors. ``hold`` may sleep after each collective, to pace it in real time.
+        has the codecs for sent tensors. The callback ``hold`` may sleep to slow the run to simulated time.
         """
         return cls(program, [make_cohort_worker(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
 
@@ -179,9 +179,9 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return each worker's unsharded parameters by name, skipping workers that leave it to another to report them.
+        """Return each worker's unsharded parameters by name. Workers that report no parameters are skipped.
 
-        If the workers are simulated together as one batch, the list holds a single model, without worker dimensions.
+        If all workers are simulated as one batch, the list holds a single model with the usual parameter shapes.
         """
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
@@ -216,6 +216,6 @@ if "OMP_NUM_THREADS" not in os.environ:  # torch does not read a container's quo
 
 
 def set_threads(threads: int) -> None:
-    """Set torch's thread count. A single thread gives the same summation order on every engine."""
+    """Set torch's thread count. With one thread, summation order does not depend on how the workers are executed."""
     if torch.get_num_threads() != threads:
         torch.set_num_threads(threads)

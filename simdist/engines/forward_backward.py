@@ -1,4 +1,4 @@
-"""Forward and backward passes over one worker's micro-batches, shared by all engines."""
+"""Forward and backward passes with gradient accumulation over one worker's micro-batches."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class BackwardResult(NamedTuple):
 
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
-        loss: The scalar loss, or a vector if some parameters may be unused (:attr:`Objective.tracked_params`): the
-            loss, then 1 or 0 for whether each received a gradient, then (with :attr:`Objective.counts_unlabeled`) the
-            number of micro-batches without labels.
+        loss: The scalar loss, or ``[loss, *flags]`` if some parameters may be unused. Each such parameter's flag is 1
+            if it received a gradient, else 0. With :attr:`Objective.counts_unlabeled`, the vector ends with the number
+            of micro-batches without labels.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -30,10 +30,7 @@ class BackwardResult(NamedTuple):
 
 
 def compute_gradients(objective: Objective, params: Params, buffers: Params, worker: int) -> BackwardResult:
-    """Run forward and backward on all micro-batches of rank ``worker``; return gradients, loss and new buffers.
-
-    ``objective`` provides the loss function and the batches. ``params`` are the model's unsharded parameters.
-    """
+    """Run forward and backward on all micro-batches of rank ``worker``, with the unsharded parameters ``params``."""
     total: Params = {}
     losses = []
     for micro in objective.batches(worker):
@@ -92,7 +89,7 @@ def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, part
 
     Each possibly unused parameter (``objective.tracked_params``) gets a 1 if it has a gradient in ``reached``, else 0.
     Without such parameters, ``loss`` is returned as is. With ``objective.counts_unlabeled``, a last entry counts the
-    micro-batches without labels, whose losses in ``parts`` are -0.0.
+    micro-batches without labels. ``parts`` holds the loss of each micro-batch; -0.0 marks one without labels.
     """
     if not objective.tracked_params:
         return loss
@@ -103,7 +100,10 @@ def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, part
 
 
 def reject_unexpected_gradient(name: str, micro: MicroBatch, objective: Objective) -> None:
-    """Raise RunError if parameter ``name``, which got a gradient from batch ``micro``, was assumed to be unused."""
+    """Check that parameter ``name`` may receive a gradient, after backward on the batch ``micro`` has produced one.
+
+    Raises RunError if the parameter is in ``objective.unreached``, which lists those assumed at startup to be unused.
+    """
     if name in objective.unreached:
         raise RunError(
             f"the loss reached parameter {name!r} in step {micro.draw.step}, although it was unused in the trial pass "

@@ -37,7 +37,7 @@ PacingCallback = Callable[[StepOps], None]
 
 
 class Resolver(ABC):
-    """Base class for executors of the collectives that a process's simulated workers await in synchronous training.
+    """Base class that executes collectives on behalf of this process's simulated workers in synchronous training.
 
     Attributes:
         step: The current step (0 before the first), which seeds stochastic rounding in codecs.
@@ -75,10 +75,10 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
 def resolve_wave(
     wave: Wave, execute: Callable[[Collective], tuple[Any, Sequence[CollectiveOp]]]
 ) -> tuple[list[tuple[Any, ...]], StepOps]:
-    """Execute the concurrent operations in ``wave``, for an engine that simulates its workers as one batch.
+    """Execute the concurrent operations in ``wave``, when one coroutine simulates all workers on stacked tensors.
 
-    ``execute`` runs one collective and returns its output and timing records. For two operations, the result is
-    ``([(output_0, output_1)], all timing records)``. The output of anything but a collective is None.
+    Returns ``([outputs], records)``; the list has one item per coroutine. ``outputs`` has each collective's output, and
+    None for other operations. ``records`` has the bytes and FLOPs to simulate. ``execute`` runs one collective.
     """
     results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
         execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
@@ -120,10 +120,7 @@ class BlockResolver(Resolver):
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:
-        """Transpose the workers' pending operations from ``waves[worker][operation]`` to ``[operation][worker]``.
-
-        Raises ProgramError unless all workers issued the same operations.
-        """
+        """Transpose ``waves[worker][op]`` to ``[op][worker]``. Raise ProgramError if the workers' operations differ."""
         first = waves[0]
         for position, wave in enumerate(waves):
             if not _are_alike(wave, first):
@@ -149,10 +146,9 @@ class PendingCollective(Protocol):
 def exchange_collectives(
     exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader, sums: Sequence[BlockSum] = ()
 ) -> dict[int, Iterator[Tensor]]:
-    """Exchange the tensors of the collectives ``parts`` with other processes; return those received, by sender.
+    """Exchange tensors with other processes for each collective in ``parts``; return the received tensors by sender.
 
-    ``sums`` are pending cross-process reductions, which this call completes in place. Their first round is sent along
-    with the tensors of ``parts``, and further rounds follow as needed. ``exchange`` is the transport, and ``topic`` the
+    This call also completes the reductions in ``sums`` in place, which may take several exchanges. ``topic`` is the
     header with which processes check that they are at the same collective.
     """
     arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
@@ -216,7 +212,11 @@ def _omit_costs(request: Request) -> Request:
 
 @dataclass
 class StepOutcome:
-    """One training step's tensor-free operation records (``ops``), metrics (``report``) and rows of diagnostics."""
+    """The result of one training step.
+
+    ``ops`` describes its collectives and computations for the timing simulation. ``report`` has metrics such as the
+    loss. ``observations`` has the diagnostics that the training code logged, one dict per logging call.
+    """
 
     step: int
     ops: StepOps
@@ -305,7 +305,7 @@ class LockstepBlock:
         return self.workers[0].ops.plain(self.list_parameters()[0])
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return each local worker's unsharded parameters by name; one entry if tensors are stacked over workers."""
+        """Return each local worker's unsharded parameters by name. Workers simulated as one batch share one dict."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )

@@ -1,8 +1,8 @@
 """Encoding and decoding of a collective's tensors with a codec, such as int8 quantization.
 
-The first ``lead`` dimensions of a tensor index workers (none for a single worker; replicas and shards if workers are
-stacked), and the rest are one worker's message. Stochastic codecs are seeded by (seed, step, transfer label, group
-rank), so their noise is identical on every engine, in repeated gathers within a step, and in all groups of a mesh axis.
+One tensor may hold many workers' data, as ``[replicas, shards, ...]``. Arguments named ``lead`` count these leading
+dimensions. Stochastic rounding is seeded by the run's seed, the step, the tensor's name and purpose, and the group
+rank. So the noise is the same however workers are executed, in a step's repeated gathers, and in all groups of an axis.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _MAX_CACHED_DESCRIPTORS = 4096
 class GroupRanks:
     """Describes which ranks of a process group a tensor holds data for, when workers' tensors are stacked into one.
 
-    ``places`` lists those ranks. The first ``lead`` dimensions of the tensor index workers. Dimension ``dim`` is the
-    one that runs over ``places``, or None for a single rank. The remaining leading dimensions run over process groups,
-    which share the same stochastic-rounding noise.
+    The first ``lead`` dimensions of the tensor index workers. Index i along dimension ``dim`` belongs to group rank
+    ``places[i]``. For a single rank, ``dim`` is None. The other leading dimensions index process groups. If a codec
+    rounds stochastically, all groups use the same random numbers.
     """
 
     places: Sequence[int]
@@ -54,9 +54,8 @@ class GroupRanks:
 class RequestCodec:
     """The encoder and decoder for the tensors of one collective (``request``). With ``codec`` None, it does nothing.
 
-    ``passes`` is the mixed-precision compute dtype, given only for parameters and gradients. It is used to estimate the
-    cost of converting them to or from the format in which they are sent. ``cache`` holds the byte counts and encoding
-    costs of all collectives so far, since most recur in every training step.
+    ``passes`` is the dtype of the forward and backward passes, used to estimate conversion costs. Only collectives that
+    carry parameters or gradients set it. ``cache`` keeps collectives' bytes and costs, since most recur in every step.
     """
 
     codec: Codec | None
@@ -69,9 +68,9 @@ class RequestCodec:
     # -- reductions -------------------------------------------------------------------------------------------------
 
     def contribution(self, x: Tensor, members: GroupRanks) -> tuple[Tensor, PayloadSize]:
-        """Encode and decode ``x``, the input of the ranks ``members`` to a reduction, as sending it would.
+        """Encode and decode a reduction's input ``x``, to reproduce the compression error of sending it.
 
-        Returns the decoded tensor, in the dtype in which it is summed, and one rank's encoded bytes and element count.
+        ``members`` are the senders. Returns the decoded tensor in the accumulation dtype, and one rank's input size.
         """
         if self.codec is None:
             return x, _sent(x, (x,), members)
@@ -88,7 +87,7 @@ class RequestCodec:
         return self._reassemble(value, x.shape, members.lead), _sent(x, payload, members)
 
     def finalize_sum(self, x: Tensor, lead: int) -> Tensor:
-        """Apply to an all-reduce's sum ``x`` the codec's rounding from sending that sum back to the ranks.
+        """Return an all-reduce's sum ``x`` as the ranks receive it, with the error of compressing it for the way back.
 
         If ranks instead gather all inputs and sum them locally, ``x`` is returned unchanged. The first ``lead``
         dimensions of ``x`` index emulated workers whose tensors are stacked.
@@ -132,7 +131,7 @@ class RequestCodec:
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
         """Join the per-destination chunks of a reduction's input into the input's original ``shape``, without padding.
 
-        ``rows`` is ``[*workers, chunks, length]``. Its first ``lead`` dimensions, like those of ``shape``, are workers.
+        ``rows`` is ``[*batch, chunks, length]``. The ``lead`` batch dimensions index workers and also start ``shape``.
         """
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
@@ -164,8 +163,8 @@ class RequestCodec:
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
         """Encode the collective's input ``x`` and return the tensors to send.
 
-        ``x`` may stack several ranks' inputs along its leading dimensions, as ``members`` describes. ``slices`` counts
-        the further dimensions whose entries are encoded separately: 1 for the destinations of an all-to-all.
+        The first ``members.lead`` dimensions of ``x`` index workers. An all-to-all passes ``slices=1``. The next
+        dimension then indexes destination ranks, and each destination's chunk is encoded separately.
         """
         if self.codec is None:
             return (x,)
@@ -179,7 +178,7 @@ class RequestCodec:
         members: GroupRanks,
         slice_of: int | None = None,
     ) -> Tensor:
-        """Decode the tensors ``payload`` that the group ranks ``members`` sent, to ``shape`` and ``dtype`` per rank.
+        """Decode ``payload`` to a tensor of ``shape`` and ``dtype`` per sender. ``members`` are the sending ranks.
 
         If the payload is one destination's chunk of an all-to-all, ``slice_of`` is that destination rank.
         """
@@ -198,9 +197,9 @@ class RequestCodec:
     # -- noise and descriptors ----------------------------------------------------------------------------------------
 
     def _expand_ranks(self, x: Tensor, members: GroupRanks) -> Tensor:
-        """Expand ``x`` to one copy per rank in ``members``, if they share one tensor but their rounding may differ.
+        """Expand an input ``x`` that all ranks share to one entry per rank, if the codec must treat ranks separately.
 
-        That is the case if the codec draws separate noise for each rank, or rounds after each addition.
+        That is the case for stochastic rounding with per-rank seeds, and for sums that accumulate in low precision.
         """
         assert self.codec is not None
         can_share = self.codec.random != "own" and self.codec.sum_dtype(x.dtype) == x.dtype
@@ -243,9 +242,9 @@ class RequestCodec:
         return (COLLECTIVE_NAMES[type(self.request)],)
 
     def ops(self, sent: PayloadSize) -> tuple[CollectiveOp, ...]:
-        """Return the bytes and encoding costs of each phase of the collective ``self.request``; ``()`` without a codec.
+        """Return the bytes and encoding costs of each phase of this collective; ``sent`` is one rank's input size.
 
-        An int8 all-reduce, for example, has two: an all-to-all and an all-gather. ``sent`` is one rank's input size.
+        An int8 all-reduce has two phases: an all-to-all and an all-gather. The result is empty if there is no codec.
         """
         if self.codec is None:
             return ()

@@ -14,7 +14,7 @@ BLOCK_ELEMENTS = 2**17
 
 
 def has_blocks(x: Tensor) -> bool:
-    """Return whether ``x`` is a CPU tensor too large for the cache, and so worth processing in chunks."""
+    """Return whether ``x`` is a CPU tensor too large for the processor's cache, and so worth processing in chunks."""
     return x.numel() > 4 * BLOCK_ELEMENTS and x.is_cpu
 
 

@@ -57,9 +57,8 @@ class GramFactor(NamedTuple):
         lower: lower triangular with positive diagonal, float64 ``[..., r, r]``; dropped columns are unit vectors.
         weight: reciprocal column norms of W, float64 ``[..., 1, r]``; zero for dropped columns.
         keep: ``[..., 1, r]``, False for dropped columns.
-        dependent: ``[..., 1, 1]``, whether a QR of W itself could keep more columns. True if the Gram matrix is not
-            finite, or if a column above the noise floor was dropped because it is dependent within the Gram matrix's
-            rounding error.
+        dependent: ``[..., 1, 1]``, whether a QR of W itself could keep more columns. True if a column was dropped
+            for being dependent, rather than for having a negligible norm. Also True if the Gram matrix is not finite.
         precision: relative rounding error of the Gram matrix, ``[..., 1, 1]``; see :func:`infer_precision`.
     """
 
@@ -81,16 +80,16 @@ class GramFactor(NamedTuple):
     def upper(self) -> Tensor:
         """The upper-triangular R of ``W = Q R`` in float64, where ``W^T W`` is the factorized Gram matrix.
 
-        If column j of W was dropped as linearly dependent or as noise, row j and column j of R are the identity's.
+        If column j of W is negligible or linearly dependent, ``R[j, j]`` is 1. The rest of that row and column is 0.
         """
         norms = torch.where(self.keep, 1 / torch.where(self.keep, self.weight, 1.0), 1.0)
         return mask_with_identity(self.keep, self.lower.mT * norms)
 
     @property
     def orthogonality_error(self) -> Tensor:
-        """Estimated distance of ``Q^T Q`` from the identity for the Q of this Cholesky QR, ``[..., 1, 1]``.
+        """A rough estimate of the spectral norm of ``Q^T Q - I`` for this Cholesky QR ``W = Q R``, ``[..., 1, 1]``.
 
-        It is the Gram matrix's rounding error divided by its smallest eigenvalue after column scaling.
+        The estimate is ``self.precision / s**2``, where s is the smallest singular value of W with unit-norm columns.
         """
         scaled = mask_with_identity(self.keep, self.lower.mT)
         smallest = torch.linalg.svdvals(scaled)[..., -1:, None].square()
@@ -105,7 +104,7 @@ class GramFactor(NamedTuple):
 
 
 def mask_with_identity(keep: Tensor, square: Tensor) -> Tensor:
-    """Reset row and column j of ``square`` (``[..., r, r]``) to the identity's where ``keep[..., 0, j]`` is False."""
+    """Return a copy of ``square`` (``[..., r, r]``) with unit vectors as the rows and columns that ``keep`` omits."""
     identity = torch.eye(square.shape[-1], dtype=square.dtype, device=square.device)
     return torch.where(keep & keep.mT, square, identity)
 
@@ -134,7 +133,7 @@ def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
 def factorize_gram(
     gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None, decide: Decide = decide
 ) -> GramFactor:
-    """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
+    """Return the Cholesky factorization ``R^T R`` of ``W^T W`` (``[..., r, r]``). ``W R^-1`` is then orthonormal.
 
     Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. Large
     differences between column norms, which reach a factor of 7000 in Dion, therefore cost no accuracy.
@@ -146,10 +145,10 @@ def factorize_gram(
         gram: symmetric positive semidefinite up to rounding, with the values received from the all-reduce.
         length: number of rows of W, i.e. the number of terms summed in float64 for each entry.
         noise: a column is noise if its part orthogonal to earlier columns is below this fraction of W's Frobenius norm.
-        blocks: whether the matrices ``[..., blocks, r, r]`` belong to column blocks of one W, to whose Frobenius norm
-            ``noise`` then refers.
+        blocks: whether ``gram`` is ``[..., blocks, r, r]``, with one Gram matrix per block of W's columns. ``noise`` is
+            still relative to the norm of the whole W.
         floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
-        decide: converts (a condition tensor, its usual value) to a bool; False takes the slow path that drops columns.
+        decide: ``decide(ok, True)`` returns ``bool(ok)``, or True on meta tensors. ``ok`` means no column is dependent.
     """
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)
@@ -188,11 +187,12 @@ def factorize_gram(
 
 
 def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFactor:
-    """Return ``plain``, the Cholesky factor of ``gram``, recomputed with a diagonal shift where it is unreliable.
+    """Replace the unreliable Cholesky factors in the batch ``plain`` by factors of ``gram`` with a shifted diagonal.
 
     A Gram matrix rounded to 16 bits cannot distinguish nearly parallel columns from dependent ones, and float16 also
-    loses very small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps Q bounded. Unless this is the
-    ``last`` pass of a repeated Cholesky QR, all columns of such a matrix are kept for the next pass to judge.
+    loses very small and very large columns. So ``plain`` may have dropped valid columns. All columns of a 16-bit matrix
+    are restored, unless this is the ``last`` pass of a repeated Cholesky QR. The next pass then tests them again. The
+    shift keeps Q bounded (shifted Cholesky QR, arXiv 1809.11085).
     """
     shifts = plain.has_16_bits & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     keep = plain.keep if last else plain.keep | shifts

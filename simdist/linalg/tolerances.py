@@ -3,8 +3,9 @@
 There are two: one for the error of computing with the matrix, and one for the error of storing it in its dtype.
 Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
 ``e (m^-1/2 + n^-1/2)`` times the matrix's Frobenius norm, so both thresholds decrease as the matrix grows. In a 16-bit
-dtype, directions just above the threshold are kept but inaccurate. Cholesky QR also drops a column if the squared sine
-of its angle to the earlier columns is below about ``4 eps``, for the dtype set by ``wire.statistics``.
+dtype, singular values just above the storage threshold are kept but inaccurate. Cholesky QR also drops a column if the
+squared sine of its angle to the earlier columns is below about ``4 eps``. Here eps belongs to the dtype in which Gram
+matrices are all-reduced (the config key ``wire.statistics``).
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ _GAP = 4
 def estimate_noise_floor(m: int, n: int, dtype: torch.dtype) -> float:
     """Estimate the size below which a computed singular value of an m x n matrix is only rounding error.
 
-    The result is relative to the Frobenius norm. Matmuls and factorizations accumulate in float32 or wider, whatever
-    ``dtype`` stores their results.
+    The result is relative to the Frobenius norm. It is proportional to the epsilon of ``dtype``. 16-bit dtypes use
+    float32's epsilon, because matmuls and factorizations accumulate in float32.
 
     >>> [f"{estimate_noise_floor(side, side, torch.bfloat16):.1e}" for side in (256, 2048)]
     ['4.8e-07', '3.2e-07']

@@ -36,7 +36,7 @@ class GroupShape(NamedTuple):
 
     Attributes:
         members: number of ranks.
-        islands: index of each rank's island, a set of workers that are close on the network; all zeros if it is flat.
+        islands: index of each rank's island, a set of workers that are close on the network; all 0 on a flat network.
         servers: server index of each rank; empty if every rank has its own server.
         cards: index of the NIC that each rank uses on its server; empty if every rank has its own server.
     """
@@ -53,9 +53,9 @@ class GroupShape(NamedTuple):
 
 
 class Collectives(Settings, ABC):
-    """Base class for values of ``network.collectives``: a fixed collective algorithm, or a selector such as NCCL's.
+    """Base class for policies that choose each collective's algorithm: always a ring, say, or whatever NCCL would use.
 
-    ``name`` is the value that selects a subclass in a scenario, and its pydantic fields are its user settings.
+    The config key ``network.collectives`` selects a subclass by ``name``. A subclass's fields are its user settings.
     """
 
     name: ClassVar[str]
@@ -71,10 +71,10 @@ class Collectives(Settings, ABC):
 
     @property
     def meets(self) -> float | None:
-        """The assumed skew in seconds between ranks, used to time point-to-point sends that wait for their receive.
+        """The assumed seconds between two ranks' ``send`` and ``recv`` calls, or None if sends never wait for ``recv``.
 
-        Real ranks never post at the same instant, so a receiver's "ready" notification with a latency below this skew
-        counts as already delivered. None means that sends start at once, without waiting for the receive.
+        In some backends, a sender waits for a "ready" notification from the receiver. Real ranks never make their calls
+        at the same instant. So a notification that takes less than this skew is assumed to have arrived already.
         """
         return None
 
@@ -82,10 +82,10 @@ class Collectives(Settings, ABC):
 class Plan(Collectives):
     """Base class for collective algorithms, such as a ring, which define how many bytes each rank sends to whom.
 
-    An algorithm is stateless and affects bytes and time, never values. ``phases`` returns the messages to simulate, and
-    ``sent`` each rank's bytes for the communication log, which lists the algorithm's ``name`` under ``plan``. The two
-    must agree, and handle ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` and ``broadcast``. Select
-    a subclass with ``network.collectives=FILE.py:Name``; ``OneShot`` in ``scenarios/custom_topology.py`` is an example.
+    An algorithm is stateless and affects bytes and time, never values. The methods :meth:`phases` and :meth:`sent` must
+    agree on each rank's bytes. Both must handle ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` and
+    ``broadcast``. The communication log shows the algorithm's ``name`` in the column ``plan``. Select a subclass with
+    ``network.collectives=FILE.py:Name``; ``OneShot`` in ``scenarios/custom_topology.py`` is an example.
     """
 
     @abstractmethod
@@ -111,9 +111,9 @@ class Plan(Collectives):
         return build(self, op, payload_bytes, members, root)
 
     def in_flight(self, op: str) -> int:
-        """Return the number of pipelined segments into which each round of messages of the collective ``op`` is split.
+        """Return the pipeline depth of the collective ``op``: the number of pieces into which each message is split.
 
-        With 1, each round is a barrier. Otherwise that many segments are in flight at once, so their latencies overlap.
+        The pieces' latencies overlap. At depth 1, each step of the algorithm, such as a ring hop, ends in a barrier.
         """
         return 1
 
@@ -128,7 +128,7 @@ class Plan(Collectives):
     def asks(self, op: str) -> bool:
         """Return whether senders in the collective ``op`` wait for earlier data to be acknowledged (flow control).
 
-        Waiting adds the return path's latency to nonempty messages. It matters only if :meth:`in_flight` exceeds 1.
+        In a pipelined algorithm (:meth:`in_flight` > 1), this wait adds the return path's latency to nonempty messages.
         """
         return False
 
@@ -150,7 +150,7 @@ collectives: Registry[type[Collectives]] = Registry("collectives")
 
 
 def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> None:
-    """Raise InputError if a user's collective algorithm ``plan`` reports bytes that its messages do not add up to."""
+    """Raise InputError unless a user's collective algorithm sends the same bytes in ``phases()`` as in ``sent()``."""
     if is_built_in(plan) or members == 1:
         return
     got = (
