@@ -146,10 +146,6 @@ class PassReplayer:
         self._buffer = ComputeBuffer(self._context)
         self._intercept_calls()
 
-    def _give_up(self, note: str) -> None:
-        self._is_enabled = False
-        self._notes[note] = None
-
     def _keep_tape(self, observation: Observation, step: int) -> None:
         module = observation.module
         if (tapes := self._tapes.setdefault(module, {})) is None:
@@ -162,7 +158,8 @@ class PassReplayer:
             return
         self._tapes[module] = None
         if earlier is not None and earlier.replays and tape != earlier:
-            self._give_up(
+            self._is_enabled = False
+            self._notes.setdefault(
                 f"up to {_CHECK_INTERVAL} steps before step {step} may be wrong, because {type(module).__name__} has "
                 "changed while its passes were replayed"
             )

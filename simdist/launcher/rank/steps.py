@@ -261,27 +261,20 @@ class StepTracker:
 
     @contextmanager
     def _record_update(self, optimizer: Optimizer) -> Iterator[None]:
-        self._running = optimizer
-        try:
-            method = type(optimizer).__name__.lower()
-            with self._attribute_to_optimizer(method), self._context.meter.watch_update(optimizer):
-                yield
-                self._context.recorder.flush()
-        finally:
-            self._running = None
-
-    @contextmanager
-    def _attribute_to_optimizer(self, method: str) -> Iterator[None]:
         """Attribute the computation and communication within the block to an optimizer."""
         meter = self._context.meter
         recorder = self._context.recorder
         recorder.flush()
         outer = meter.purpose, meter.method
         meter.purpose = "optimizer"
-        meter.method = method
+        meter.method = type(optimizer).__name__.lower()
+        self._running = optimizer
         try:
-            yield
+            with meter.watch_update(optimizer):
+                yield
+                recorder.flush()
         finally:
+            self._running = None
             recorder.flush()
             meter.purpose, meter.method = outer
 
