@@ -62,13 +62,11 @@ def emulate_cuda_meshes(state: ShardedRandomState) -> None:
     """Give CPU meshes the random numbers, the collectives and the sharded attention of CUDA meshes."""
     from torch.distributed.tensor import _collective_utils, _dispatch, _random, placement_types
 
-    replacements: dict[tuple[Any, str], Any] = {
-        (_random, "OffsetBasedRNGTracker"): state.start,
-        **{(module, "is_rng_supported_mesh"): lambda mesh: True for module in (_random, _dispatch)},
-        **{(module, "shard_dim_alltoall"): _exchange_shards for module in (_collective_utils, placement_types)},
-    }
-    for (module, name), value in replacements.items():
-        setattr(module, name, value)
+    vars(_random).update(OffsetBasedRNGTracker=state.start)
+    for module in (_random, _dispatch):
+        vars(module).update(is_rng_supported_mesh=lambda mesh: True)
+    for module in (_collective_utils, placement_types):
+        vars(module).update(shard_dim_alltoall=_exchange_shards)
     _shard_attention()
 
 

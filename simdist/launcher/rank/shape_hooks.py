@@ -112,17 +112,12 @@ def _fuse_rms_norm() -> None:
 
 def _replace_fake_mode() -> None:
     """Give a script that asks for fake tensors placeholders instead, whose FLOPs and memory are counted."""
-    replacements: dict[str, Callable[..., Any]] = {
-        "__enter__": lambda mode: mode,
-        "__exit__": lambda mode, *error: None,
-        "from_tensor": lambda mode, tensor, **options: tensor,
-    }
 
-    def replace(name: str) -> None:
+    def replace(name: str, when_idle: Callable[..., Any]) -> None:
         original = getattr(FakeTensorMode, name)
 
         def call(mode: Any, *args: Any, **kwargs: Any) -> Any:
-            return (replacements[name] if hasattr(mode, "_simdist_idle") else original)(mode, *args, **kwargs)
+            return (when_idle if hasattr(mode, "_simdist_idle") else original)(mode, *args, **kwargs)
 
         setattr(FakeTensorMode, name, call)
 
@@ -134,5 +129,6 @@ def _replace_fake_mode() -> None:
         mode._simdist_idle = True
 
     kind.__init__ = choose_by_caller(construct_idle, construct)
-    for name in replacements:
-        replace(name)
+    replace("__enter__", lambda mode: mode)
+    replace("__exit__", lambda mode, *error: None)
+    replace("from_tensor", lambda mode, tensor, **options: tensor)
