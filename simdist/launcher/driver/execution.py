@@ -275,9 +275,6 @@ def summarize_memory(reports: Sequence[tuple[int, ShapeReport]], compute: Comput
 
 def review_shapes(reports: Sequence[tuple[int, ShapeReport]]) -> list[str]:
     """Return the note on the lines that read the placeholders of ``--shapes-only``, if any did."""
-    notes = []
-    if lines := join_first([*dict.fromkeys(line for _, report in reports for line in report.reads)], _MAX_LINES):
-        notes.append(
-            f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
-        )
-    return notes
+    lines = join_first([*dict.fromkeys(line for _, report in reports for line in report.reads)], _MAX_LINES)
+    note = f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
+    return [note] if lines else []

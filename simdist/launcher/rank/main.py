@@ -188,10 +188,7 @@ class RankProcess:
             steps.end_step()
         notes = (*self._notes, *context.notes, *context.meter.list_notes(), *steps.list_notes())
         if functions := join_first(sorted(context.cpu_functions), _MAX_FUNCTIONS):
-            notes = (
-                *notes,
-                f"these functions lead to GPU kernels, so they were shown the CPU as the device: {functions}",
-            )
+            notes += (f"these functions lead to GPU kernels, so they were shown the CPU as the device: {functions}",)
         idle = frozenset(() if context.has_reduced else context.wrappers)
         context.hub.send(
             Exit(error, notes, peak_rss_bytes(), self._report_shapes(), idle, context.hub.background_bytes)
