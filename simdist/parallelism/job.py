@@ -38,11 +38,9 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 class BatchCosts:
     """Corrects the simulated compute time of models whose FLOPs depend on the data, e.g. on the sequence length.
 
-    Each FSDP unit has a fixed estimate of its FLOPs per micro-batch. The methods return a micro-batch's actual FLOPs
-    divided by that estimate, as ``{unit name: (forward, backward)}``.
-
-    ``accumulate`` is the micro-batches per step and ``shards`` the FSDP group size. With ``lockstep`` (synchronous
-    training), all ranks get the slowest replica's ratios. Within a replica, each micro-batch's slowest rank counts.
+    ``accumulate`` is the number of micro-batches per step. ``shards`` is the FSDP group size. With ``lockstep``
+    (synchronous training), all ranks take as long as the slowest replica. Each micro-batch of that replica takes as
+    long as on the replica's slowest rank.
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
@@ -69,10 +67,10 @@ class BatchCosts:
         return self._slowest[key][micro]
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
-        """Load micro-batch ``micro`` of rank ``index``; return its FLOPs divided by the model's fixed FLOP estimate.
+        """Return the factors that correct the model's data-independent FLOP estimate for a rank's micro-batch.
 
-        The result is ``{FSDP unit name: (forward, backward)}``. ``data_shard`` is the dataset partition to read, or
-        None for that rank's own.
+        The result is ``{FSDP unit name: (forward factor, backward factor)}`` for micro-batch ``micro`` of rank
+        ``index``. ``data_shard`` is the dataset partition to read, or None for that rank's own partition.
         """
         task = self._task
         count = self._accumulate
@@ -81,9 +79,9 @@ class BatchCosts:
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))
 
     def measure(self, micro: MicroBatch) -> CostScales:
-        """Return the FLOPs of ``micro`` divided by the model's fixed estimate of FLOPs per micro-batch.
+        """Return the factors that correct the model's data-independent FLOP estimate for the micro-batch ``micro``.
 
-        The result is ``{FSDP unit name: (forward, backward)}``, or empty if FLOPs do not depend on the data.
+        The result is ``{FSDP unit name: (forward factor, backward factor)}``. It is empty if FLOPs never vary.
         """
         return {} if self._task.scale_costs is None or micro.data is None else self._task.scale_costs(micro.data)
 
@@ -109,7 +107,7 @@ class Job:
     Attributes:
         mesh: The replicas and shards that train the model, or each of its stages.
         evaluate_every: Steps between validations. The last step is always validated; 0 validates only that step.
-        judges: What to evaluate when replicas differ: their ``mean``, ``each`` replica or ``both`` (``evaluation.of``).
+        judges: Whether to evaluate the replicas' ``mean`` parameters, ``each`` replica or ``both`` (``evaluation.of``).
         measure_every: Steps between diagnostics, or 0 to disable them.
         reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
         gradient_sync: Whether replicas average gradients during backward (``by_unit``) or ``once`` at its end.
@@ -133,11 +131,11 @@ class Job:
         batch_workers: Number of workers whose gradients enter one optimizer step, or None for all of ``mesh``.
         stages: The model's pipeline stages; empty without pipeline parallelism.
         lr_factor: Optionally maps a step to an additional factor on its scheduled learning rate.
-        shard_dims: The sharded dimension of the parameters for which it is not 0 (``mesh.shard_dim``).
-        shard_rules: The optimizers that must all agree before a parameter is sharded along a dimension other than 0. If
-            empty, every parameter is sharded along dimension 0.
+        shard_dims: Maps a parameter name to its sharded dimension (``mesh.shard_dim``). The default dimension is 0.
+        shard_rules: The optimizers that restrict ``shard_dims``. A dimension other than 0 is sharded only if all of
+            these optimizers support that dimension. If empty, every parameter is sharded along dimension 0.
         transforms: The transforms that change each gradient before it is clipped, such as differential privacy and SAM.
-        sharding: Whether the ``optimizer`` state, the ``gradients`` too, or everything is sharded (``mesh.sharding``).
+        sharding: The ZeRO stage (``mesh.sharding``): ``optimizer`` is 1, ``gradients`` is 2 and ``full`` is 3.
         defers_replica_sync: Whether to all-reduce over replicas only after the last micro-batch, even though
             ``sync_every`` reduce-scatters after each one, as with FSDP2's ``set_requires_all_reduce(False)``.
         offloads: Whether the state of an outer optimizer stays in host memory between its steps.
@@ -231,11 +229,11 @@ class Job:
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
 
     def exempt_server(self, trainers: int) -> Job:
-        """Return a copy of the job in which the Byzantine attackers start after the parameter server, replica 0.
+        """Return a copy of the job in which the parameter server (replica 0) does not count as a Byzantine attacker.
 
-        Ranks below ``attack.workers`` attack, but the server computes no gradients. That bound is therefore raised by
-        the server's ranks, to keep the requested number of real attackers. Raises InputError if that number is too
-        large for ``trainers``, the number of replicas that train.
+        Ranks below ``attack.workers`` attack, but the server computes no gradients. The copy therefore adds the number
+        of server ranks to ``attack.workers``. Raises InputError if ``trainers``, the number of replicas that train, is
+        too small for the requested number of attackers.
         """
         if (attack := self.attack) is None:
             return self
@@ -293,7 +291,7 @@ class Job:
     def rounds(self) -> tuple[tuple[int, ...], ...]:
         """A step's micro-batch indices, grouped so that gradients are reduced over ranks once after each group.
 
-        For two micro-batches, it is ``((0, 1),)`` as with DDP's ``no_sync``, or ``((0,), (1,))`` with ``sync_every``.
+        For example, ``((0, 1),)`` reduces once, as with DDP's ``no_sync``. ``((0,), (1,))`` reduces twice.
         """
         micros = tuple(range(self.accumulate))
         return tuple((micro,) for micro in micros) if self.sync_every else (micros,)
@@ -303,8 +301,9 @@ class Job:
     ) -> Objective:
         """Return the loss function and data loader for the micro-batches with the indices ``micros`` in ``step``.
 
-        Each loss is divided by the micro-batches per step. ``data_shard`` replaces the worker's own part of the
-        dataset. ``counts_unlabeled`` also reports how many of the micro-batches have no labels.
+        Each loss is divided by the number of micro-batches per step. ``data_shard`` selects another dataset partition.
+        If unused parameters are tracked, the loss is a vector. ``counts_unlabeled`` then appends the number of
+        micro-batches without labels to that vector.
         """
         task = self.task
         count = self.accumulate
@@ -336,7 +335,7 @@ class Job:
 
     @cached_property
     def batch_costs(self) -> BatchCosts:
-        """The object that computes each micro-batch's ratio of actual to nominal FLOPs, if they depend on the data."""
+        """The helper that adjusts simulated compute time to each micro-batch's data. A no-op if FLOPs never vary."""
         return BatchCosts(self.task, self.accumulate, self.mesh.shards, self.uniform)
 
     @cached_property
@@ -390,9 +389,9 @@ class Job:
 
 
 def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
-    """Scale the FLOP, element and kernel counts of one forward or backward pass to ``micro_batches`` passes.
+    """Scale the cost (FLOPs, memory traffic, kernels) of one forward or backward pass to ``micro_batches`` passes.
 
-    A fraction such as 0.5 means one pass on half a batch: half the FLOPs, but the same weights and number of kernels.
+    0.5 means one pass on half a batch. That pass has half the FLOPs, but still reads all weights and runs all kernels.
     """
     if operators is None or not micro_batches:
         return None

@@ -26,13 +26,13 @@ class LabelWeights:
     by_slot: Mapping[int, float] = field(default_factory=dict)
 
     def scale(self, loss: Tensor, micro: MicroBatch) -> Tensor:
-        """Return ``loss``, or a gradient of it, multiplied by the weight of the micro-batch ``micro`` (default 1)."""
+        """Scale ``loss`` (or its gradient) by ``micro``'s label count relative to the mean count, if that is known."""
         weight = self.by_slot.get(micro.draw.slot)
         # Adding 0.0 turns UNLABELED_LOSS (-0.0) into 0.0: the weights already exclude such a batch from the mean.
         return loss if weight is None else loss * weight + 0.0
 
     def apply(self, objective: Objective) -> Objective:
-        """Return a copy of the training ``objective`` in which each micro-batch's loss is multiplied by its weight."""
+        """Return ``objective`` with each micro-batch's loss weighted in proportion to its number of labeled tokens."""
 
         def differentiate(
             params: Params, buffers: Params, micro: MicroBatch, part: Callable[[Tensor], Tensor]
@@ -48,12 +48,11 @@ async def weigh_labels(
 ) -> LabelWeights:
     """All-reduce the label counts of ``step``; return micro-batch loss weights under which all labels count equally.
 
-    ``data_shard`` and ``owner`` select another dataset partition or another rank's batches in place of this rank's own.
-    All weights are 1 if the task has no ``label_counter``.
+    ``data_shard`` selects another dataset partition. ``owner`` selects another rank's batches.
 
-    Weights must not undo a bound on one example's or worker's influence. Under differential privacy, all are therefore
-    1. Likewise, if replicas use a robust aggregator (e.g. a median), labels are counted only within each replica. If
-    FSDP ranks use one, each rank counts only its own.
+    All weights are 1 if the task does not count labels. Differential privacy also keeps all weights at 1, because it
+    must limit each example's influence. A robust aggregator (e.g. a median) must limit each worker's influence. Counts
+    therefore stay within each replica if replicas aggregate robustly, and within each rank if FSDP ranks do.
     """
     if (counter := job.task.label_counter) is None or job.privacy is not None:
         return LabelWeights()

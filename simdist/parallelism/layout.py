@@ -1,14 +1,12 @@
 """Parameter sharding in FSDP units: all-gather, gradient reduction, and stacking for the optimizers.
 
-As in PyTorch's FSDP2, every parameter is split along dimension 0 into ``shards`` equal chunks, with zero padding at the
-end. Each unit is sent as one flat buffer, in which each rank's part is the concatenation of its chunk of every
-parameter. DDP is the case of one shard, and HSDP adds an all-reduce of the reduced chunks over ``replicas``. That
-all-reduce excludes parameters whose optimizer synchronizes the replicas itself. Frozen parameters are sharded and
-gathered like the others but have no gradients. The shards of a parameter that is split along another dimension store
-that dimension first.
+As in FSDP2, every parameter is zero-padded and split along dimension 0 into equal shards. If another dimension is
+split, that dimension is first moved to the front. Each unit is sent as one flat buffer. DDP is the case of one shard.
+HSDP adds an all-reduce of the gradient shards over replicas, unless the optimizer synchronizes the replicas itself.
+Frozen parameters are also sharded and gathered.
 
-ZeRO-1 and ZeRO-2 (Rajbhandari et al., arXiv 1910.02054) update the same shards, but every worker keeps the gathered
-parameters. They are therefore gathered once after each update, and frozen ones are never sent.
+Under ZeRO-1 and ZeRO-2 (Rajbhandari et al., arXiv 1910.02054), each rank updates only its shards but keeps the full
+parameters. Parameters are therefore gathered only once after each update. Frozen parameters are never sent.
 """
 
 from __future__ import annotations
@@ -60,16 +58,16 @@ class Layout:
         decay_of: Returns the weight decay for a parameter name.
         skips: Whether a step may leave a parameter without a gradient, and so without an update.
         gradient_sync: Whether replicas average gradients during backward (``by_unit``) or ``once`` at its end.
-        batched: Whether optimizers update matrices in batches of one per worker, instead of all at once.
-        shard_dims: The sharded dimension of the parameters for which it is not 0.
-        sharding: Whether only the ``optimizer`` state is sharded, the ``gradients`` too, or everything.
+        batched: Ask optimizers on N ranks to update N matrices at a time, one matrix per rank, instead of all at once.
+        shard_dims: Maps a parameter name to its sharded dimension. The default dimension is 0.
+        sharding: The ZeRO stage: ``optimizer`` is 1, ``gradients`` is 2 and ``full`` is 3.
 
     Attributes:
         keeps_params: Whether the workers of a sharded replica keep its full parameters between passes.
         assignments: The groups of same-shape parameters that are updated as one tensor, each with its optimizer.
         still: Names of the parameters that are never updated, because they are frozen or unused.
         passes: The order in which one micro-batch's forward and backward gather, compute and free the units.
-        batched: Whether any optimizer actually processes matrices in batches.
+        batched: Whether the argument ``batched`` took effect for at least one optimizer.
         syncs_once: Whether the gradients of all units are averaged over replicas together, after the backward pass.
     """
 
@@ -129,10 +127,10 @@ class Layout:
         self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
 
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
-        """Return a copy of ``worker`` whose operations wait only for the gradients of ``names`` in simulated time.
+        """Return a copy of ``worker`` whose operations can overlap with backward in simulated time.
 
-        The operations can then overlap with the rest of backward. ``grain`` is how many of those gradients must be
-        ready before they can start (default: all). With one replica, ``worker`` is returned unchanged.
+        The operations wait only for the gradients of the parameters listed in ``names``. An operation can start once
+        ``grain`` of those gradients are ready (default: all). With one replica, ``worker`` is returned unchanged.
         """
         if self.mesh.replicas == 1:
             return worker
@@ -145,7 +143,6 @@ class Layout:
     def narrow_for_update(self, worker: Worker) -> Worker:
         """Return a copy of ``worker`` that lets the timing simulation overlap the optimizer step with backward.
 
-        The copy tags each operation that it logs with the gradients it depends on, so that it need not wait for others.
         ``worker`` is returned unchanged if an optimizer needs the loss or all gradients, e.g. for a global norm.
         """
         if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
@@ -153,9 +150,9 @@ class Layout:
         return self.narrow_scope(worker, self._places)
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
-        """Return a copy of ``worker`` whose update of parameter group ``a`` waits only for that group's gradients.
+        """Let the optimizer step of parameter group ``a`` start once the group's gradients are ready in simulated time.
 
-        This affects only simulated time, and only if :meth:`narrow_for_update` has allowed overlap with backward.
+        Run the step with the returned worker. This is a no-op unless ``worker`` already allows overlap with backward.
         """
         if worker.scope is None:
             return worker
@@ -197,7 +194,7 @@ class Layout:
         )
 
     def shard(self, full: Values, worker: Worker) -> Values:
-        """Return this worker's shard ``[..., rows, ...]`` of every full parameter."""
+        """Return this rank's FSDP shard of each parameter in ``full``. The sharded dimension is moved to the front."""
         local: Values = {}
         for unit in self.units:
             local |= share_between_blocks(worker, self._shard)(unit.pieces, full, worker)
@@ -223,9 +220,9 @@ class Layout:
         return [assignment.joined(local) for assignment in self.assignments]
 
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
-        """Return the gradient shards in ``local`` stacked into one tensor per parameter group, and empty ``local``.
+        """Return the gradient shards in ``local``, stacked into one tensor per parameter group.
 
-        Each gradient is freed as soon as it is copied, so that large gradients are never all in memory twice.
+        This method empties ``local`` while copying, so that large gradients are never all in memory twice.
         """
         stacks = []
         targets: Values = {}
@@ -243,7 +240,7 @@ class Layout:
         return stacks
 
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
-        """Return the local shards by name, given the stacked shards of each parameter group in ``self.assignments``."""
+        """Return this rank's shards by parameter name, given one ``torch.stack`` of shards per parameter group."""
         local: Values = {}
         for assignment, x in zip(self.assignments, stacked, strict=True):
             local |= assignment.parted(x)
@@ -293,7 +290,7 @@ class Layout:
         return tuple(p for unit in self.units for p in unit.pieces if p.trained and p.reached)
 
     def pack(self, buffer: tuple[Piece, ...], gradients: Values, dtype: torch.dtype | None = None) -> Tensor:
-        """Flatten the unsharded ``gradients`` of the parameters ``buffer`` into a reduce-scatter input of ``dtype``."""
+        """Flatten unsharded ``gradients`` into a reduce-scatter input. ``buffer`` lists the parameters to include."""
         shards = buffer[0].count_shards(self.mesh)
         first = gradients[buffer[0].name]
         if first.is_cpu and self.is_large(buffer):
@@ -317,10 +314,10 @@ class Layout:
         return self.mesh.shards * max(p.size for p in buffer) > _LARGE_PARAMETER
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
-        """Describe, without running it, the first collective on a gradient bucket; ``buffer`` lists its parameters.
+        """Return a description of how a gradient bucket will be reduced. ``buffer`` lists the bucket's parameters.
 
-        Returns a request without a tensor: ``ReduceScatter`` under FSDP, or ``Reduce`` (all-reduce) under DDP. If
-        neither runs, so that each rank keeps its own gradients, returns the string ``"own"``.
+        The result is a ``ReduceScatter`` object under FSDP or HSDP, and a ``Reduce`` (all-reduce) object under DDP. It
+        is the string ``"own"`` if each rank keeps its own gradients. Nothing is sent.
         """
         mesh = worker.mesh
         wire = buffer[0].wire
@@ -331,7 +328,7 @@ class Layout:
         return "own"
 
     async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
-        """Reduce-scatter (mean) ``packed``, the flat gradients of the parameters ``buffer``; return the local part."""
+        """Reduce-scatter (mean) the gradient bucket ``packed`` over the FSDP group. ``buffer`` lists its parameters."""
         return await buffer[0]._get_shard_axis(worker).reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
@@ -339,9 +336,9 @@ class Layout:
         return share_between_blocks(worker, self._cut)(buffer, worker.ops.realize(flat))
 
     async def average_buffer(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
-        """Average ``flat``, the reduce-scattered gradients of the parameters ``buffer``, over replicas; split by name.
+        """Average the reduce-scatter output ``flat`` over replicas, and return the gradient shards by parameter name.
 
-        Parameters whose optimizer synchronizes the replicas itself are returned without averaging.
+        ``buffer`` lists the parameters in ``flat``. A gradient is not averaged if its optimizer syncs replicas itself.
         """
         if all(piece.synced for piece in buffer):
             gradients = self._gradients.get(buffer, ())
@@ -352,9 +349,9 @@ class Layout:
         return values | await self.average(tuple(p for p in buffer if p.synced), values, worker)
 
     async def average(self, pieces: tuple[Piece, ...], values: Values, worker: Worker) -> Values:
-        """Average this worker's shards of the parameters ``pieces`` in ``values`` over replicas, in one all-reduce.
+        """Average gradient or weight shards over replicas in one all-reduce. With one replica, return an empty dict.
 
-        Returns the mean shards by parameter name, or an empty dict if there is only one replica.
+        ``pieces`` lists the parameters to include. ``values`` and the result map parameter names to this rank's shards.
         """
         if not pieces or self.mesh.replicas == 1:
             return {}
@@ -364,7 +361,7 @@ class Layout:
         return share_between_blocks(worker, self._cut)(pieces, mean)
 
     async def reduce_usage_map(self, worker: Worker) -> None:
-        """All-reduce the map of used parameters, as DDP does if a step can leave any unused."""
+        """Simulate the extra all-reduce of DDP's ``find_unused_parameters``. A no-op if no parameter can go unused."""
         if self.missed and self.mesh.shards == 1:
             sender = worker.labelled("grad_reduce", "unused parameters", "packed", "int32")
             usage_map = torch.zeros(sum(p.trained for unit in self.units for p in unit.pieces), dtype=torch.int32)
@@ -377,7 +374,7 @@ class Layout:
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
-    """Split each bucket of parameters so that expert-parallel ones, which fewer ranks shard, get their own bucket."""
+    """Move expert-parallel parameters into separate buckets, because FSDP shards them over a smaller process group."""
     return tuple(
         tuple(p for p in group if p.placement.experts == size)
         for group in groups
@@ -394,12 +391,12 @@ def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
 
 
 def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
-    """Return the element count and ready time of each of the gradients ``names`` of an FSDP unit, earliest first.
+    """Return the element count and ready time of an FSDP unit's gradients, earliest first.
 
-    A ready time of 0.5 means halfway through the unit's backward. If that backward runs in separate parts, like the
-    root's output head and embedding, the time refers to the part that computes the gradient.
-
-    ``registered`` adds each parameter's position in the model, by which DDP buckets under ``find_unused_parameters``.
+    ``names`` lists the parameters to include. A ready time of 0.5 means halfway through the unit's backward pass. If
+    that pass has separate parts (e.g. output head and embedding), the time refers to the gradient's own part.
+    ``registered`` adds each parameter's position in the model, which orders DDP's buckets under
+    ``find_unused_parameters``.
     """
     gradients = []
     for indices, gradient in unit.gradients or _estimate_readiness(unit):
@@ -411,9 +408,10 @@ def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: 
 
 
 def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], GradientReadiness]]:
-    """Estimate the fraction of an FSDP unit's backward after which each gradient is ready, as for a chain of linears.
+    """Estimate the fraction of an FSDP unit's backward pass after which each gradient is ready.
 
-    Returns ``((parameter index,), readiness)`` pairs, last parameter first. Each takes time in proportion to its size.
+    The unit is modeled as a chain of linear layers, so each gradient takes time in proportion to its size. Returns
+    ``((parameter index,), readiness)`` pairs, last parameter first.
     """
     numels = [prod(param.shape) if param.trained else 0 for param in unit.params]
     total = max(1, sum(numels))

@@ -1,10 +1,9 @@
-"""The order in which forward and backward visit FSDP units, and the all-gathers before each visit.
+"""The order in which FSDP2 all-gathers, runs and frees its units during the forward and backward passes.
 
-The order follows FSDP2. A unit is all-gathered for each call unless it is still unsharded. It is freed after forward if
-it reshards, and always after backward. A unit that calls other units runs in *segments* around them: the root's
-embedding runs first and its head last, so backward begins and ends in the root. Backward skips a unit if its parameters
-and those of all earlier units are frozen, but FSDP2 still prefetches one unit in reverse forward order, whether or not
-it is needed. A unit's gradients are complete after the backward pass of its first call.
+A unit is all-gathered for each call unless it is still unsharded. It is freed after backward, and also after forward
+with ``reshard_after_forward``. Calls of nested units divide a unit's computation into *segments*. For example, the root
+unit has two segments: the embedding and the head. Backward skips a frozen unit if all earlier units are frozen too.
+FSDP2 may still prefetch a skipped unit. A unit's gradients are complete after the backward pass of its first call.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ class SegmentPass(NamedTuple):
     Attributes:
         gathers: Units that are all-gathered before the segment runs.
         weights: Number of the unit's parameter elements that the segment uses.
-        runs: Whether anything is computed. False for a unit that backward skips but whose gradients are still reduced,
-            because DDP's buckets cover all trainable parameters.
+        runs: False if backward skips the unit. The entry then only reduces the unit's gradients, because DDP's buckets
+            cover all trainable parameters.
         completes: In backward, whether the unit's gradients are complete after this segment.
         frees: Whether the unit's unsharded parameters are freed after this segment.
         stretch: Position of the segment in the model's forward pass, or None if ``runs`` is False.
-        forward_operators, backward_operators: Totals over each pass's matmul and attention kernels, or None if unknown.
+        forward_operators, backward_operators: FLOP, element and kernel counts of matmuls and attention, if known.
     """
 
     unit: UnitLayout
@@ -52,7 +51,10 @@ class SegmentPass(NamedTuple):
     backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
-        """Return a copy whose forward and backward FLOPs are multiplied by the pair ``scales[unit name]``, if any."""
+        """Return this piece of an FSDP unit's computation with its FLOPs rescaled, e.g. for a longer sequence.
+
+        ``scales`` is ``{FSDP unit name: (forward factor, backward factor)}``. An unlisted unit keeps its FLOPs.
+        """
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
@@ -65,7 +67,7 @@ class SegmentPass(NamedTuple):
 
 
 class PassOrder(NamedTuple):
-    """FSDP's schedule for one micro-batch: which units forward and backward compute, gather and free, in order."""
+    """FSDP's schedule for one micro-batch. For each pass, it lists the units' computations and all-gathers in order."""
 
     forward: tuple[SegmentPass, ...]
     backward: tuple[SegmentPass, ...]
@@ -85,17 +87,17 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
 
 def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
-    """Return the forward schedule's entry for a single call of an FSDP unit, with ``1 / calls`` of the unit's FLOPs."""
+    """Return the compute cost of one call of an FSDP unit that the model calls ``calls`` times per forward pass."""
     forward, backward = (operators and operators.scale(1 / calls) for operators in unit.operators)
     segment = ForwardSegment(unit.name, unit.forward_flops / calls, unit.backward_flops / calls)
     return segment._replace(forward_operators=forward, backward_operators=backward)
 
 
 def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSegment], shards: int) -> PassOrder:
-    """Return the order in which forward and backward run FSDP units, with the all-gathers before each visit.
+    """Return FSDP's schedule for one micro-batch: the order in which units are all-gathered, run and freed.
 
-    ``units`` starts with the root, if any. ``stretches`` are the parts of forward in execution order, each within one
-    unit. ``shards`` is the FSDP group size; if it is 1, units are never freed and their single gather costs nothing.
+    ``units`` starts with the root, if any. ``stretches`` is the model's forward pass, cut wherever a unit is entered or
+    left. ``shards`` is the FSDP group size. With one shard, units are never freed and all-gathers cost nothing.
     """
     by_name = {unit.name: unit for unit in units}
     fractions = _weight_fractions(stretches)
@@ -161,17 +163,14 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
 
 
 def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
-    """Return a copy of a pass's FLOP and memory traffic counts, ``operators``, with its ``weights`` field replaced.
-
-    That field counts the weight and weight-gradient elements that the pass accesses, whatever the batch size.
-    """
+    """Return a copy of the cost estimate ``operators`` that counts ``weights`` weight and weight-gradient elements."""
     return operators and operators._replace(weights=weights)
 
 
 def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
-    """Return for each forward segment the fraction of its FSDP unit's weights that it reads, estimated from FLOPs.
+    """Divide each FSDP unit's weights among its segments in proportion to FLOPs; return one fraction per segment.
 
-    A segment is the part of a unit's forward between calls of other units. The fractions of one call sum to 1.
+    A segment is the part of a unit's forward pass between calls of other units. Fractions sum to 1 per call of a unit.
     """
     fractions = [0.0] * len(stretches)
     open_calls: dict[str, list[int]] = {}
@@ -187,9 +186,9 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
 
 
 async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype, float8: bool = False) -> None:
-    """Simulate the compute time of ``segment``, a part of an FSDP unit's forward, with matmuls in dtype ``format``.
+    """Simulate the forward compute time of ``segment``, the part of an FSDP unit between calls of other units.
 
-    With ``float8``, the matmuls of all units except the root are timed in float8.
+    Matmuls are timed in the dtype ``format``. ``float8`` overrides that dtype unless the segment is in the root unit.
     """
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * getattr(torch, format).itemsize
@@ -202,7 +201,7 @@ async def compute_backward(
 ) -> None:
     """Simulate the compute time of ``segment``, a part of an FSDP unit's backward, with matmuls in dtype ``format``.
 
-    Activation ``checkpointing`` adds recomputation, and ``float8`` overrides ``format``. The root unit ignores both.
+    Except in the root unit, activation ``checkpointing`` adds recomputation and ``float8`` overrides ``format``.
     """
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * getattr(torch, format).itemsize
@@ -221,7 +220,7 @@ async def compute_backward(
 def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:
     """Return the forward FLOPs that activation checkpointing repeats for ``segment``, a part of an FSDP unit's pass.
 
-    The second result has the totals of the repeated matmul and attention kernels, or None if none are known or rerun.
+    The second result is the cost of the repeated matmuls and attention. It is None if that cost is zero or unknown.
     """
     share = 0.0 if segment.unit.root else getattr(segment.unit.again, checkpointing)
     flops = share * segment.forward_flops

@@ -106,7 +106,7 @@ class Replica(ReplicaEvaluation):
 
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
-        """Return the worker's initial parameter shards, optimizer and compressor states, buffers and weight average."""
+        """Return a rank's initial state: parameter shards, model buffers, optimizer and compressor states, EMA/SWA."""
         if self._initial is None:
             self._initial = self.job.task.initial()
         local = self.layout.shard(self._initial, worker)
@@ -142,8 +142,7 @@ class Replica(ReplicaEvaluation):
             hook: An async function that takes the clipped gradient shards and returns those that the optimizer gets.
             data_shard: Index of the dataset partition to train on, or None for the worker's own data.
             pipeline: Options for this step if the replica is a pipeline stage. Only the last stage reports a loss.
-            gradient: A method that derives the gradient from extra passes, such as SAM, to use instead of any such
-                method in the run's config.
+            gradient: An algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
@@ -160,8 +159,8 @@ class Replica(ReplicaEvaluation):
     ) -> tuple[WorkerState, StepGradients]:
         """Run forward, backward and gradient reduction; return the new state, and the gradient shards with the losses.
 
-        ``data_shard`` is the dataset partition to read (default: the worker's own), and ``pipeline`` has a pipeline
-        stage's options. ``gradient`` is a transform that runs extra passes, such as SAM, and replaces the job's own.
+        ``data_shard`` selects another dataset partition. ``pipeline`` has a pipeline stage's options. ``gradient`` is
+        an algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config.
         """
         self._initial = None  # frees a full copy of the parameters before the passes
         transforms = self.job.transforms
@@ -202,10 +201,10 @@ class Replica(ReplicaEvaluation):
         hook: GradientHook | None = None,
         pipeline: PipelineStep | None = None,
     ) -> tuple[WorkerState, Report]:
-        """Clip the reduced gradients, step the optimizers and update any weight average; return state and metrics.
+        """Clip the reduced gradients, step the optimizers and update any EMA or SWA; return the state and metrics.
 
-        This empties ``gradients``, to free their memory early. ``hook`` corrects the clipped gradients before the
-        optimizer receives them, and ``pipeline`` has the options of a job that is a pipeline stage.
+        This empties ``gradients`` to free memory early. ``hook`` maps the clipped gradients to the gradients that the
+        optimizer receives. ``pipeline`` specifies whether all pipeline stages step together.
         """
         job = self.job
         memories = state.memories
@@ -295,9 +294,9 @@ class Replica(ReplicaEvaluation):
         return {**buffers, **await synchronised(broadcast, self.constants, worker)}
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
-        """Broadcast rank 0's in-place changes to parameters during forward, and return those parameters' new shards.
+        """Broadcast from rank 0 the parameters that the forward pass modified in place, and return their new shards.
 
-        ``local`` has this rank's shards, and ``before`` and ``after`` the full parameters around forward, by name.
+        ``local`` has this rank's shards. ``before`` and ``after`` have the full parameters before and after that pass.
         """
         return await broadcast_modified_params(worker, self.bounded, local, before, after)
 
@@ -324,7 +323,10 @@ class Replica(ReplicaEvaluation):
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
-        """Flatten ``gradients`` into buckets to reduce; return each bucket, possibly lazy, keyed by its parameters."""
+        """Flatten ``gradients`` into buckets for reduction; return ``{tuple of parameter layouts: flat gradients}``.
+
+        A value may be a placeholder for a tensor that the simulator computes only when needed.
+        """
         return self.reduction.pack(gradients, worker, self.job.precision.reduce)
 
     async def backward(
@@ -337,13 +339,13 @@ class Replica(ReplicaEvaluation):
         computes: bool = True,
         scales: CostScales | None = None,
     ) -> tuple[Values, CompressionStates]:
-        """Replay the collectives and compute time of FSDP's backward, reducing gradients that autograd computed before.
+        """Reduce already computed gradients, and simulate the all-gathers and compute time of FSDP's backward pass.
 
         Returns this rank's shards of the averaged gradients, and the gradient compressors' new states.
 
         Args:
             local: This rank's parameter shards, by name.
-            packed: The flat gradients of each bucket, keyed by its parameters. This dict is emptied.
+            packed: Maps each bucket, a tuple of parameter layouts, to its flat gradients. This dict is emptied.
             memories: The gradient compressors' current states.
             computes: If False, only reduce the gradients, without all-gathers or compute time.
             scales: Multipliers of each FSDP unit's (forward, backward) FLOPs, by unit name.
@@ -392,10 +394,10 @@ class Replica(ReplicaEvaluation):
         step: int,
         closure: Closure | None = None,
     ) -> tuple[list[Tensor], list[Any]]:
-        """Step all groups of same-shape parameters concurrently; return each one's stacked shards and optimizer state.
+        """Step the optimizers; return the new parameter shards and optimizer states, one entry per parameter group.
 
         ``reduced`` has the mean gradient shards by name and is emptied. ``reached`` flags the parameters that got a
-        gradient (empty if untracked). ``closure`` gives optimizers the loss and Hessian-vector products.
+        gradient; an empty dict means all. ``closure`` gives optimizers the loss and Hessian-vector products.
         """
         return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)
 
@@ -429,10 +431,9 @@ class _StepPasses:
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
 
     async def run(self) -> list[Any]:
-        """Run forward and backward on all micro-batches, and return this rank's losses.
+        """Run forward and backward on all micro-batches, and return one loss term per gradient sync.
 
-        Micro-batches whose gradients are accumulated and then reduced together share one loss. A loss may be a
-        placeholder, which ``worker.ops.realize`` turns into a tensor.
+        The terms sum to this rank's mean loss. A term may not be computed yet; ``worker.ops.realize`` computes it.
         """
         job = self._replica.job
         return await repeat_each(
@@ -504,11 +505,11 @@ async def update_stacks(
     donation: Donation | None,
     closure: Closure | None,
 ) -> tuple[list[Tensor], list[Any]]:
-    """Step the optimizer of each group of same-shape parameters; return the groups' stacked shards and their states.
+    """Step the optimizers; return the new parameter shards and optimizer states, with one entry per parameter group.
 
     ``reduced`` has the mean gradient shards by name, and is emptied to free memory early. ``reached`` flags the
-    parameters that got a gradient (empty if untracked). Unless ``donation`` is None, the tensors of ``state`` may be
-    overwritten in place. ``closure`` gives optimizers the loss and Hessian-vector products.
+    parameters that got a gradient; an empty dict means all. ``donation`` is an optional permission to overwrite the
+    tensors of ``state`` in place. ``closure`` gives optimizers the loss and Hessian-vector products.
     """
     stacked = layout._move_to_stacks(reduced)
 
@@ -533,10 +534,11 @@ async def update_stacks(
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:
-    """Return the step's loss (None without labels), and ``{name: got a gradient}`` for parameters that can go unused.
+    """Return the step's loss and a dict that flags, by name, the parameters that got a gradient.
 
-    ``means`` has one tensor per gradient sync, averaged over ranks: the loss or, if parameters can go unused, the
-    vector ``[loss, *one used flag per parameter, number of unlabeled micro-batches]``.
+    ``means`` has one loss per gradient sync, averaged over ranks. If no parameter can go unused, the dict is empty.
+    Otherwise, each entry of ``means`` is a vector: the loss, one flag per parameter and the number of micro-batches
+    without labels. The returned loss is then None if no micro-batch has labels.
     """
     losses = [x[..., 0] for x in means] if job.told else list(means)
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
@@ -586,9 +588,8 @@ class _DirectionalDerivative(GradientTransform):
 class StepClosure:
     """Gives an optimizer the current step's loss, averaged over workers, and Hessian-vector products of that loss.
 
-    ``params`` has this rank's shards, stacked over same-shape parameters. ``losses`` are tensors, or placeholders for
-    them, that sum to this rank's loss. ``rerun(transform)`` repeats forward and backward and returns the averaged
-    gradient shards. For a Hessian-vector product, ``transform`` replaces the loss by ``dot(grad(loss), vector)``.
+    ``params`` has this rank's shards, stacked over same-shape parameters. ``losses`` sum to this rank's loss. ``rerun``
+    repeats forward and backward with a ``GradientTransform`` that changes the loss, and returns mean gradient shards.
     """
 
     def __init__(

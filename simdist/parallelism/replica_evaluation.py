@@ -1,4 +1,4 @@
-"""Evaluation of a replica: weight averages, validation loss, full parameters and the size of its state."""
+"""Validates a model replica, all-gathers its parameters, updates their EMA or SWA, and measures its memory use."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class ReplicaEvaluation:
         return loss
 
     async def score(self, worker: Worker, params: Values, buffers: Values) -> Report:
-        """Return ``val_loss`` and the other validation metrics of full parameters that are equal on all workers."""
+        """Return ``val_loss`` and the other validation metrics. All workers must pass the same unsharded ``params``."""
         task = self.job.task
         world = worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
@@ -71,7 +71,7 @@ class ReplicaEvaluation:
         return {"val_loss": losses.mean(-1)}
 
     async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
-        """Assemble the model from its pipeline stages and return its validation metrics. Stages split the batches."""
+        """Return a pipeline's validation metrics. Each of N stages runs the whole model on every Nth batch."""
         task = stage.split.whole
         mesh = worker.mesh.measuring()
         if any(x.is_meta for x in params.values()):
@@ -90,10 +90,10 @@ class ReplicaEvaluation:
 
     @uniform
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
-        """Return the validation loss of the replicas' mean parameters, the mean of each replica's own loss, or both.
+        """Return validation metrics for replicas whose parameters differ. ``worker`` must span the full mesh.
 
-        ``job.judges`` (the setting ``evaluation.of``) selects which. ``mean`` has the unsharded mean parameters, equal
-        on all workers. ``state`` is this replica's, and ``worker``'s process groups must span the full mesh.
+        The setting ``evaluation.of`` selects the averaged model's loss, the average of the replicas' losses, or both.
+        ``mean`` has the averaged model's full parameters on every rank. ``state`` is this replica's training state.
         """
         report: Report = {}
         if self.job.judges != "each":
@@ -112,7 +112,10 @@ class ReplicaEvaluation:
         return report
 
     def local(self, state: WorkerState, stacked: Sequence[Tensor]) -> Values:
-        """Return this rank's parameter shards by name: trained ones from ``stacked``, frozen ones from ``state``."""
+        """Return this rank's shards of all parameters, by name. Frozen and unused parameters come from ``state``.
+
+        ``stacked`` has the remaining shards, as one tensor per group of same-shape parameters.
+        """
         return {**self.layout.unstack(stacked), **state.still}
 
     @uniform
@@ -130,9 +133,9 @@ class ReplicaEvaluation:
     judged = get_eval_shards  # an alias for compatibility with earlier releases
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
-        """Return this rank's parameter shards as after ``optimizer.eval()`` of a schedule-free optimizer.
+        """Return this rank's parameter shards as they would be after a schedule-free optimizer's ``eval()`` call.
 
-        Each tensor stacks one group of same-shape parameters. For most optimizers, these are just the trained shards.
+        Most other optimizers leave the shards unchanged. Each tensor stacks one group of same-shape parameters.
         """
         return [
             a.rule.evaluated(a.stack, x, rule, a.worker(worker))
@@ -178,10 +181,9 @@ class ReplicaEvaluation:
         return self.update_average(worker, state, state.averages, step)
 
     def update_average(self, worker: Worker, state: WorkerState, previous: list[Tensor], step: int) -> WorkerState:
-        """Return ``state`` with a new EMA or SWA average: the ``previous`` average updated with its current weights.
+        """Blend ``state``'s parameters into ``previous``, their EMA or SWA so far; return ``state`` with the result.
 
-        It adds no simulated time, so a method such as local SGD can call it to redo the step's average after it has
-        synchronized the weights.
+        The call takes no simulated time, so local SGD can redo the EMA or SWA update after synchronizing the weights.
         """
         job = self.job
         if job.ema is not None:
@@ -195,7 +197,7 @@ class ReplicaEvaluation:
         return state._replace(averages=current if step <= job.swa.start else previous)
 
     async def averaged(self, worker: Worker, averages: Sequence[Tensor], params: Sequence[Tensor]) -> list[Tensor]:
-        """Return the EMAs ``averages`` updated with the shards ``params`` at decay ``job.ema``, or [] without EMA."""
+        """Blend each shard in ``params`` into its EMA in ``averages``. Return the new EMAs, or [] if EMA is off."""
         if self.job.ema is None:
             return []
         await simulate_averaging(worker, self.layout, averages, "ema")

@@ -1,9 +1,8 @@
-"""The collectives of tensor parallelism, simulated on meta tensors for a model split as in :class:`TensorSplit`.
+"""Simulates the collectives within a tensor-parallel group, on meta tensors.
 
-Each rank's slice of the model is sharded, reduced and updated as if it were a whole model. This module adds the
-communication within the tensor-parallel group. Activations are sent unencoded, in the compute dtype. A real layer
-alternates between computation and collectives, whereas here all of its collectives follow its computation. They are
-blocking, so the total time is the same.
+Each rank's slice of the model is sharded, reduced and updated as if it were a whole model. Activations are sent
+uncompressed, in the compute dtype. A real layer alternates between computation and collectives. A simulated layer
+computes first and communicates afterward. The collectives are blocking, so the total time is the same.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -
 
 
 async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the tensor- and expert-parallel collectives of part of an FSDP unit's backward and recomputation."""
+    """Simulate the tensor- and expert-parallel collectives of a model ``segment`` during backward and recomputation."""
     await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())
@@ -44,7 +43,7 @@ async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPa
 
 
 async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
-    """Simulate the tensor-parallel all-reduce for an FSDP unit's norm layers that see only part of the activations."""
+    """Simulate the gradient all-reduce of norm layers that see only one tensor-parallel rank's tokens or heads."""
     if job.task.tensor_split is None:
         return
     numel = sum(prod(piece.shape) for piece in unit.pieces if piece.name in job.task.tensor_split.partial_gradients)
@@ -61,8 +60,8 @@ async def sum_squared_norm(job: Job) -> None:
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
     """Return the tensor-parallel collectives to simulate for ``segment``, a part of an FSDP unit's computation.
 
-    The list has one item, with forward and backward collectives, for each model part (such as a transformer block) that
-    ``segment`` covers. Only in a pipeline can there be several. The list is empty without tensor parallelism.
+    The list normally has one item, which holds the forward and backward collectives. In a pipeline, ``segment`` can
+    span several layers, and each layer gets an item. The list is empty without tensor parallelism.
     """
     if job.task.tensor_split is None or segment.stretch is None:
         return []
@@ -71,7 +70,10 @@ def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives
 
 
 async def _repeat_elementwise(worker: Worker, job: Job, purpose: str, segment: SegmentPass, elements: float) -> None:
-    """Simulate elementwise work on ``elements`` activations that every tensor-parallel worker repeats."""
+    """Simulate the time of elementwise work that tensor parallelism replicates on every rank, such as a norm layer.
+
+    ``elements`` is the number of activations. The work is logged as ``purpose`` under the FSDP unit of ``segment``.
+    """
     if elements:
         nbytes = elements * getattr(torch, job.computes_in).itemsize
         await worker.labelled(purpose, segment.unit.name).compute(

@@ -66,7 +66,7 @@ class Piece:
         return (self.rows, *self.shape[1:])
 
     def count_shards(self, mesh: MeshShape) -> int:
-        """Return the number of ranks that shard this parameter: the FSDP group size over the expert-parallel degree."""
+        """Return how many ranks shard this parameter: the FSDP size, divided by the EP degree for an MoE expert."""
         return mesh.shards // self.placement.experts
 
     def _get_shard_axis(self, worker: Worker) -> Axis:
@@ -93,7 +93,10 @@ class Piece:
         return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
 
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
-        """Copy or ``add`` the full tensor ``x`` to ``out`` as zero-padded ``[..., shards, elements per shard]``."""
+        """Split the full tensor ``x`` into flat, zero-padded FSDP shards, and copy the shards into ``out``.
+
+        ``out`` has the shape ``[..., shards, elements per shard]``. If ``add`` is set, the shards are added to ``out``.
+        """
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         full, rest = divmod(flat.shape[-1], self.size or 1)
         write, flat = (Tensor.add_, flat.to(out.dtype)) if add else (Tensor.copy_, flat)
@@ -139,14 +142,14 @@ class UnitLayout:
     """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.
 
     Attributes:
-        groups: The flat all-gather buffers: one for all parameters, or separate ones for matrices and vectors.
-            Under expert parallelism, experts have their own.
-        buffers: The parameters in each flat gradient buffer, divided as in ``groups``. In an unsharded model, gradients
-            that DDP all-reduces never share a buffer with those that the optimizer synchronizes itself.
+        groups: The parameters in each all-gather bucket. By default, there is one bucket. Expert-parallel parameters
+            get a separate bucket. Biases and norm weights optionally do too.
+        buffers: The parameters in each gradient bucket, divided as in ``groups``. In an unsharded model, gradients that
+            DDP all-reduces never share a bucket with gradients that the optimizer synchronizes itself.
         regather: Whether the unit is resharded after forward and gathered again for backward.
         differentiated: Whether the unit has a backward pass.
         root: Whether this is the root unit.
-        again: The fraction of forward FLOPs recomputed in backward, with one field per activation checkpointing mode.
+        again: For each activation checkpointing mode, the fraction of forward FLOPs that backward recomputes.
     """
 
     name: str

@@ -1,9 +1,8 @@
-"""Finds how many gradients an optimizer needs before it can start updating, which limits its overlap with backward.
+"""Finds how many gradients an optimizer needs before its step can start to overlap with the backward pass.
 
-Adam needs one, whereas an optimizer that normalizes over a group of same-shape parameters needs all of the group's.
+Adam needs only one gradient. An optimizer that normalizes over a parameter group needs all gradients of that group.
 Built-in optimizers, and classes that set ``count_smallest_batch`` or ``elementwise``, are trusted to state the number.
-Any other subclass may have changed the update, so it is run on small random matrices to check that perturbing some of
-them leaves the updates of the others unchanged.
+Any other optimizer class may have changed the update that it inherits, so it is tested on small random matrices.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ BatchTest: TypeAlias = Callable[[Trial, int], bool]
 class SmallestBatch(NamedTuple):
     """The smallest number of same-shape ``parameters`` that an optimizer can update without the rest of their group.
 
-    ``obstacle`` explains why the whole group is needed although the optimizer claims fewer; otherwise it is None.
+    ``obstacle`` is normally None. If the optimizer declares a number that fails verification, ``obstacle`` says why.
     """
 
     parameters: int
@@ -58,7 +57,7 @@ def are_independent(trial: Trial, size: int) -> bool:
 def _disturb_others(kept: Collection[str], factor: float, name: str, x: Tensor) -> Tensor:
     """Perturb parameter ``name``'s tensor ``x``, to test whether that affects the updates of the parameters ``kept``.
 
-    Returns ``x`` itself if ``name`` is in ``kept``. Otherwise, ``factor`` scales the perturbed tensor.
+    Returns ``x`` itself if ``name`` is in ``kept``. Otherwise, returns ``factor`` times a distorted copy of ``x``.
     """
     return x if name in kept else factor * x.flip(-1) / torch.arange(1, x.shape[-1] + 1)
 
@@ -79,10 +78,10 @@ def are_divisible(trial: Trial, size: int) -> bool:
 
 
 def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> SmallestBatch:
-    """Return the smallest number of parameters of the group ``a`` that its optimizer can update without the others.
+    """Find how many parameters of the group ``a`` its optimizer must update together (the result's ``parameters``).
 
-    Optimizers state this number in ``count_smallest_batch``. If a user's subclass inherits that method, the number may
-    be wrong, so ``test`` checks it. If the check fails, the result is the size of the whole group.
+    Optimizers state this number in ``count_smallest_batch``. A user's subclass may inherit a wrong number, so ``test``
+    checks that batches of parameters do not affect each other's updates. If the check fails, the whole group is needed.
     """
     count = a.count_smallest_batch()
     if count >= len(a.parameters) or declares(a.rule, "count_smallest_batch") or declares(a.rule, "elementwise"):
@@ -98,10 +97,10 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Return whether the optimizer ``rule`` can update the parameter group ``stack``, ``size`` parameters at a time.
+    """Return whether the optimizer ``rule`` updates batches of ``size`` parameters independently of each other.
 
-    ``test``, such as :func:`are_independent`, decides this by running the optimizer on small random tensors in place of
-    the parameters. Returns None if the optimizer cannot run on small tensors.
+    ``test`` decides this by comparing updates on small random tensors, which stand in for the parameter group
+    ``stack``. Returns None if the optimizer cannot run on small tensors.
     """
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))

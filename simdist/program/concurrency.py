@@ -77,8 +77,8 @@ async def _interleave(
 def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
     """Choose which ``waiting`` coroutines (index -> awaited operations) run next, delaying cross-replica collectives.
 
-    Returns the first non-empty set of these: coroutines whose collectives are all on mesh axes other than ``replicas``,
-    coroutines that await no collective, and all the rest.
+    Coroutines that await collectives, but none on the ``replicas`` axis, have top priority. Coroutines that await no
+    collective come second. Only the coroutines with the highest priority present are returned.
     """
 
     def rank(wave: Wave) -> int:

@@ -1,8 +1,8 @@
 """Passes two options for averaging across data-parallel replicas to the engines, compressors and optimizers.
 
-``one_hop`` makes two replicas swap whole tensors instead of running an all-reduce. ``sends_padding`` also sends the
-zero matrices that pad a batch of weights to divide evenly among ranks. Both are in the metadata (``Label``) of each of
-a worker's collectives, so no training loop needs to know them.
+``one_hop`` makes two replicas swap whole tensors instead of running an all-reduce. ``sends_padding`` includes padding
+in transfers. For example, a batch of 3 weight matrices on 4 ranks is padded with one zero matrix. Every collective
+carries the options as metadata, so training loops need not handle the options.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ NO_LABEL = Label()
 class Axis:
     """One worker's process group along one axis of the device mesh, such as ``worker.mesh.replicas``.
 
-    The methods are the group's collectives. In each, ``wire`` is the kind of tensor, such as ``grads``, which selects
-    its configured encoding, and ``part`` is a suffix for the tensor's name in the communication log.
+    The methods are the group's collectives. In each, ``wire`` is the tensor's role, such as ``"grads"``, which selects
+    its configured encoding. ``part`` is a suffix for the tensor's name in the communication log.
 
     Attributes:
         name: The name of the axis, such as ``replicas``, or of a subgroup, such as ``replicas[0,2]``.
@@ -51,7 +51,7 @@ class Axis:
 
     @classmethod
     def from_rank(cls, name: str, size: int, index: int, label: Label = NO_LABEL) -> Axis:
-        """Create the process group ``name`` of ``size`` ranks as seen by rank ``index``, logging under ``label``."""
+        """Create rank ``index``'s view of a process group. ``label`` tags its collectives in the communication log."""
         return cls(name, size, index, partial(_take_chunk, index, size), label)
 
     @property
@@ -79,7 +79,7 @@ class Axis:
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:
         """All-reduce ``x`` with a deterministic sum. The result has the shape of ``x``.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
         """
         if self.size == 1:
             return x
@@ -90,9 +90,8 @@ class Axis:
     ) -> Any:
         """All-reduce ``x`` and divide by the group size. The result has the shape of ``x``.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
-        ``gradients`` lists, for each gradient in ``x``, its element count and the fraction of its layer's backward
-        after which it is ready, to simulate DDP's overlap of communication with backward.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
+        ``gradients`` gives the size and ready time of each gradient in ``x``, to simulate DDP's overlap with backward.
         """
         if self.size == 1:
             return x
@@ -105,9 +104,9 @@ class Axis:
         return Reduce(self, x, mean=True, label=self._label(part, wire), gradients=gradients)
 
     async def all_gather(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> Any:
-        """All-gather: concatenate every rank's ``x`` along ``dim`` (negative), in rank order.
+        """All-gather: concatenate every rank's ``x`` along ``dim``, in rank order. ``dim`` must be negative.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
         """
         if self.size == 1:
             return x
@@ -122,7 +121,7 @@ class Axis:
     ) -> Any:
         """Sum or average ``x`` over the group, split the result evenly along ``dim`` and return this rank's chunk.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
         """
         if self.size == 1:
             return x
@@ -139,7 +138,7 @@ class Axis:
     ) -> Any:
         """Split ``x`` evenly along ``split_dim``, send chunk j to rank j and concatenate the received chunks.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
         """
         if self.size == 1:
             return x
@@ -149,7 +148,7 @@ class Axis:
     async def broadcast(self, x: Any, root: int = 0, *, part: str = "", wire: Wire | None = None) -> Any:
         """Return rank ``root``'s ``x`` on every rank. All ranks must pass tensors of the same shape.
 
-        ``part`` is a suffix for the tensor's logged name, and ``wire`` the kind of tensor, which selects its encoding.
+        ``wire`` is ``x``'s role (e.g. ``"grads"``) and selects its encoding. ``part`` tags ``x`` in the traffic log.
         """
         if not 0 <= root < self.size:
             raise ProgramError(
@@ -220,7 +219,7 @@ class Mesh:
         return Mesh(*(replace(axis, size=1, index=0) for axis in (self.replicas, self.shards, self.workers)))
 
     def measuring(self) -> Mesh:
-        """Return a copy of the mesh for diagnostics, whose transfers cost no bytes or simulated time."""
+        """Return a copy of the mesh on which collectives cost no simulated bytes or time. Use it for diagnostics."""
         return self.labelled(cached_label(DIAGNOSTIC, "", "statistics"))
 
 

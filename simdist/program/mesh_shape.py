@@ -1,13 +1,11 @@
 """The assignment of global worker indices to the process groups of a device mesh with named axes.
 
-The mesh is ``replicas`` x ``stages`` x ``shards`` x ``tensor``, with the last axis varying fastest: DDP has only
-replicas, FSDP only shards, and a pipeline only stages. ``workers`` is the flattened mesh, and ``stage_workers`` the
-replicas and shards that hold the same stage and the same tensor-parallel slice of it. Expert parallelism divides the
-shards into ``expert_shards`` x ``experts``.
+The mesh is ``replicas`` x ``stages`` x ``shards`` x ``tensor``, with the last axis varying fastest. ``workers`` is the
+flattened mesh. ``stage_workers`` flattens only ``replicas`` x ``shards``. Expert parallelism divides ``shards`` into
+``expert_shards`` x ``experts``. Ranks along ``expert_shards`` hold FSDP shards of the same experts.
 
-A *subgroup* restricts an axis that spans replicas to some of them. Its name lists them, as in ``replicas[0,2,3]``, so a
-recorded collective identifies its ranks without any table of groups. A suffix such as ``#1`` tells groups with the same
-ranks apart.
+A *subgroup* such as ``replicas[0,2,3]`` spans only the listed replicas. The name alone identifies the ranks, so a
+recorded collective needs no table of groups. A suffix such as ``#1`` distinguishes groups with the same ranks.
 """
 
 from __future__ import annotations
@@ -76,7 +74,7 @@ class MeshShape:
 
     @property
     def split_axes(self) -> tuple[str, ...]:
-        """The names of the extra mesh axes on which collectives run under tensor or expert parallelism."""
+        """The names of the mesh axes that tensor and expert parallelism add to a data-parallel or pipeline mesh."""
         tensor = ("stage_workers", "tensor") if self.tensor > 1 else ()
         return (*tensor, "expert_shards", "experts") if self.experts > 1 else tensor
 
@@ -103,6 +101,8 @@ class MeshShape:
 
     def group(self, axis: str, worker: int) -> Sequence[int]:
         """Return the workers in ``worker``'s process group along ``axis``, ordered by group rank.
+
+        ``MeshShape(2, 4)`` has 2 replicas of 4 shards. ``stage_workers`` spans one pipeline stage in all replicas.
 
         >>> MeshShape(2, 4).group("shards", 5), MeshShape(2, 4).group("replicas", 5)
         (range(4, 8), range(1, 9, 4))

@@ -77,27 +77,25 @@ StackedLossFn: TypeAlias = Callable[[Params, "tuple[Tensor, ...]"], Tensor]
 
 @dataclass(frozen=True)
 class Objective:
-    """A specification of the loss to differentiate: the mean over a worker's micro-batches in one step.
-
-    An objective that covers only some of the micro-batches is their contribution to that mean.
+    """A specification of the loss to differentiate: the sum of a worker's micro-batch losses, divided by ``count``.
 
     Attributes:
         run: The forward pass. Must not modify its arguments.
         batches: Maps a worker index to its micro-batches, in order. All workers have the same number.
-        count: Number of micro-batches per worker in the whole step. Each loss is divided by it.
+        count: Number of micro-batches per worker in the whole step. ``batches`` may return only some of them.
         trained: Names of the parameters that require gradients, or None for all.
         unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
         tracked_params: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself,
             then a 1 or 0 per parameter for whether it received a gradient on this worker.
-        joins: Whether the simulator may concatenate several workers' batches along dimension 0. That batch's loss must
-            equal the mean of the individual losses for any parameters, and must use no random numbers.
+        joins: Whether the simulator may concatenate several workers' batches along dimension 0. The combined batch's
+            loss must equal the mean of the individual losses for any parameters, and must use no random numbers.
         vectorises: Whether ``run`` is safe under ``torch.func.vmap`` and batches are equally shaped tuples of tensors.
         verify_joins: Whether to verify a user's ``joins`` claim against the individual workers' losses.
         accumulation_dtype: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
         around: Returns the context manager that wraps a micro-batch's forward and backward pass.
         differentiate: A custom forward and backward pass, as used for user modules. None uses autograd on ``run``.
         stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, batched over workers, or None.
-        counts_unlabeled: Whether the loss vector (see ``tracked_params``) ends with a count of unlabeled micro-batches.
+        counts_unlabeled: Whether the loss vector ends with the number of micro-batches that contain no target labels.
     """
 
     run: ForwardFn
@@ -122,7 +120,7 @@ class Objective:
     def override(self, **fields: Any) -> Objective:
         """Return a copy with the given dataclass ``fields`` replaced.
 
-        The copy disables batching several simulated workers into one pass, which may be wrong for a changed loss.
+        The copy runs each simulated worker separately, because batching workers may be invalid for the new loss.
         """
         return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 

@@ -1,9 +1,8 @@
-"""Speeds up the simulation by letting a worker ask the execution engine to do work once for many workers.
+"""Speeds up the simulation by letting the execution engine batch or cache the work of many workers.
 
-The work is a forward and backward pass, a whole training step, or a function call on meta tensors. Such a request (an
-*offer*) takes no simulated time and is not recorded. If the engine declines, the worker does the work itself. Offers
-are made only when workers can run different operations, as in federated or asynchronous training; engines for
-synchronous runs already share such work.
+A worker *offers* work to the engine. The engine batches gradient computations and training steps, and caches calls on
+meta tensors. If the engine declines, the worker does the work itself. An offer takes no simulated time and is not
+recorded. Only runs such as federated or asynchronous training use offers; synchronous engines already share such work.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ AsyncFn = TypeVar("AsyncFn", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(frozen=True, eq=False)
 class UniformCall(Offer):
-    """A request to the engine to run ``function(**arguments)`` on meta tensors once, and reuse it for other workers."""
+    """A request that the engine run ``function(**arguments)`` on meta tensors and cache the result for all workers."""
 
     function: Callable[..., Coroutine[Any, Any, Any]]
     arguments: dict[str, Any]
@@ -34,7 +33,7 @@ class UniformCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class GradientCall(Offer):
-    """A request to the engine to compute one worker's gradients in a batch with other workers', to simulate faster."""
+    """A worker's request that the engine compute its gradients. For speed, the engine vectorizes over many workers."""
 
     objective: Objective
     params: Params
@@ -43,12 +42,12 @@ class GradientCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class StepCall(GradientCall):
-    """A request to the engine to run one worker's training step in a batch with other workers', to simulate faster.
+    """A worker's request that the engine run its training step. For speed, the engine vectorizes over many workers.
 
     The engine runs ``train(worker, state, step)``, which must do one forward and backward pass of the loss
-    ``objective`` on the unsharded parameters in ``state``. ``params`` only tells the engine their shapes and dtypes.
-    Scalar tensors in ``state`` must be equal on all workers that request the same step. A worker may make this request
-    at most once per training step.
+    ``objective``. The unsharded parameters come from ``state``. Only shapes and dtypes are read from ``params``. Scalar
+    tensors in ``state`` must be equal on all workers that request the same step. A worker may request each step only
+    once.
     """
 
     train: Callable[..., Coroutine[Any, Any, Any]]
@@ -60,8 +59,8 @@ class StepCall(GradientCall):
 class StepResult(NamedTuple):
     """One worker's result of a training step that the engine ran in a batch with other workers.
 
-    ``state`` is the new training state and ``report`` the metrics. The worker must still simulate the time of the
-    computations in ``waves``. The tuples run one after another, and the computations within a tuple run concurrently.
+    ``state`` is the new training state. ``report`` has the metrics. ``waves`` lists the computations whose time the
+    worker must still simulate. For example, ``[(a, b), (c,)]`` runs ``a`` and ``b`` concurrently, and then ``c``.
     """
 
     state: Any
@@ -85,9 +84,9 @@ async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
 def uniform(function: AsyncFn) -> AsyncFn:
     """Decorate an async function so that a dry run (on meta tensors) executes it once instead of once per worker.
 
-    The function must have a parameter ``worker`` and no side effects, and must communicate and compute identically for
-    arguments of equal shapes. A call is not shared if it reads the worker's index or ranks, sends or receives a
-    message, or has an argument other than ``self`` that is not made of tensors and plain values.
+    The function must have a parameter ``worker`` and no side effects. It must communicate and compute identically for
+    arguments of equal shapes. A call still runs on every worker if it reads the worker's rank or uses send or receive.
+    The same holds if an argument besides ``self`` and ``worker`` contains anything but tensors and plain values.
     """
     names = list(inspect.signature(function).parameters)
     position = names.index("worker")
@@ -105,6 +104,6 @@ def uniform(function: AsyncFn) -> AsyncFn:
 
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:
-    """Return this worker's gradients of the loss ``objective``, which may be computed in a batch with others'."""
+    """Return this worker's gradients of the loss ``objective``. The engine may vectorize the work over many workers."""
     answer = await issue_offer(GradientCall(objective, params, buffers)) if worker.ops.offers_gradients else None
     return worker.ops.gradients(objective, params, buffers) if answer is None else cast("Gradients", answer[0])

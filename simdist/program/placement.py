@@ -10,12 +10,12 @@ from simdist.program.worker import Worker
 
 
 class Placement(NamedTuple):
-    """How tensor and expert parallelism split a parameter, in dry runs on meta tensors. The parts are never gathered.
+    """How tensor and expert parallelism split a parameter in a dry run. FSDP's all-gather does not undo these splits.
 
     Attributes:
         tensor: The number of tensor-parallel slices.
         tensor_dim: The sliced dimension, counted from the end.
-        experts: The number of expert-parallel parts, each of which holds different experts.
+        experts: The expert-parallel degree, or 1 if the parameter does not belong to MoE experts.
     """
 
     tensor: int = 1
@@ -27,14 +27,14 @@ class Placement(NamedTuple):
         return tuple(n * self.tensor if dim == self.tensor_dim else n for dim, n in enumerate(shape, -len(shape)))
 
     def make_tensor_axis(self, worker: Worker) -> Axis:
-        """Return the parameter's tensor-parallel process group, whose collectives are logged like ``worker``'s own.
+        """Return the tensor-parallel process group. Its collectives are logged under ``worker``'s current log label.
 
         The group rank is always 0: all ranks send the same shapes, so rank 0 stands for all of them.
         """
         return Axis.from_rank("tensor", self.tensor, 0, worker.mesh.workers.label)
 
     def restrict_mesh(self, mesh: MeshShape) -> MeshShape:
-        """Return the submesh over which FSDP shards this parameter: ``mesh`` without its expert-parallel factor."""
+        """Return the mesh on which FSDP shards a parameter. For MoE experts, ``shards`` is divided by the EP degree."""
         return mesh if self.experts == 1 else MeshShape(mesh.replicas, mesh.shards // self.experts)
 
     def restrict_worker(self, worker: Worker) -> Worker:

@@ -22,11 +22,11 @@ class Donation:
 
 
 class Program(ABC):
-    """The code that every worker executes during a run.
+    """The training loop that every worker executes during a run.
 
-    Between steps a worker is fully described by its state value, so checkpoints are taken there. The
+    A checkpoint saves the state that :meth:`step` returns, so that state must fully describe the worker. The run's
     :class:`simdist.schedules.schedule.Schedule` declares whether all workers issue the same operations and whether
-    results depend on timing; the engine chooses how to execute the program from those flags.
+    results depend on timing. The engine uses these declarations to choose how to execute the loop.
     """
 
     #: Whether :meth:`parameters` itself recomputes the batch norm statistics for ``evaluation.swa``.
@@ -49,13 +49,13 @@ class Program(ABC):
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         """Return the full model parameters, or None if another worker provides them.
 
-        A program that updates model buffers includes them too, so that they are part of the final model. The tensors of
-        an additional model are named ``<model>/<name>``, and are saved in their own file. Gather only with collectives
-        on ``worker.mesh.measuring()`` or other diagnostic transfers, which cost no simulated bytes or time.
+        Include any model buffers that training updates, so that they are part of the final model. If the run trains
+        several models, name each extra model's tensors ``<model>/<name>`` to save them in a separate file. Gather only
+        with collectives that cost no simulated bytes or time. ``worker.mesh.measuring()`` returns a mesh for that.
         """
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:  # noqa: B027 - optional
-        """Allow ``step`` to overwrite the workers' states in place, unless ``donation`` is None. A no-op by default."""
+        """Optional hook. Unless it is None, ``donation`` permits ``step`` to update the workers' states in place."""
 
     def select_final_group(self, worker: Worker) -> Worker:
         """Return ``worker`` with its process groups narrowed to the ranks that hold the model at the end of training.
@@ -82,7 +82,7 @@ class Program(ABC):
 class ProgramWrapper(Program):
     """Base class for wrappers that delegate to a :class:`Program`, the training loop that each rank runs.
 
-    The wrapped loop is allowed to update its state in place only if a subclass forwards :meth:`accept_donation` to it.
+    :meth:`accept_donation`, which permits in-place state updates, is not delegated. A subclass must do that itself.
     """
 
     _program: Program

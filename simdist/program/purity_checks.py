@@ -27,9 +27,9 @@ _is_concurrent = ContextVar("is_concurrent", default=False)
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
     """Protect the tensors ``inputs`` from in-place changes by ``method``, an optimizer or gradient compressor.
 
-    Returns (the inputs to pass to the method, the tensors to check for changes afterwards). Other workers and
-    checkpoints still read the originals, so the method gets clones, unless its class declares
-    ``leaves_inputs_unchanged`` or the inputs are meta tensors.
+    Other workers and checkpoints still read the originals, so the method gets clones. Cloning is skipped for meta
+    tensors and if the method declares ``leaves_inputs_unchanged``. Returns (the inputs to pass, the originals).
+    Checking the originals afterward catches a false declaration. For meta tensors, a dummy may replace them.
     """
     if declares(method, "leaves_inputs_unchanged"):
         return inputs, inputs

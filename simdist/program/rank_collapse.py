@@ -1,4 +1,4 @@
-"""Reporting of low-rank updates whose effective rank is far below the target. The run warns if this persists."""
+"""Reports low-rank updates with under half the configured matrix rank. Five in a row for a weight cause a warning."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ RANK_LOSS = "_rank_loss"
 def report_rank_loss(
     worker: Worker, names: Sequence[str], step: int, kept: Tensor, rank: Tensor | int, nonzero: Tensor
 ) -> None:
-    """Log each weight matrix whose low-rank update has under half the target rank, so that the run can warn of it.
+    """Log each weight matrix whose low-rank update has under half the target rank, for the rank-collapse warning.
 
-    ``kept`` is each update's effective rank, ``rank`` its target (or one integer for all) and ``nonzero`` whether its
-    gradient is nonzero, all ``[..., matrices]``. Matrices beyond ``len(names)`` are padding. ``step`` is the
-    optimizer's own update count. Nothing is communicated, and only worker 0 logs, so the reports do not depend on how
-    the workers are executed.
+    ``kept`` counts each update's nonzero directions. ``rank`` is the target. ``nonzero`` flags nonzero gradients. The
+    tensors have the shape ``[..., matrices]``. Matrices beyond ``len(names)`` are padding. ``step`` counts optimizer
+    updates. Nothing is communicated. Only worker 0 logs, so batching simulated workers does not change the log.
     """
     if worker.index or kept.is_meta:
         return

@@ -72,13 +72,13 @@ class _IterationStart(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class RepeatOffer(Offer):
-    """A worker's request that the engine skip ``count`` loop iterations of a dry run (on meta tensors).
+    """A request to speed up a dry run (on meta tensors) by skipping ``count`` iterations, e.g. of a micro-batch loop.
 
     If the engine accepts, it logs a copy of the previous iteration's operations for each skipped one.
 
     Attributes:
-        state: A cache key of the values that are carried into the next iteration.
-        starts: One pair per earlier iteration, taken at its start: (length of the worker's operation log, ``state``).
+        state: A fingerprint of the loop's variables, such as model buffers. Skipping requires that it stays the same.
+        starts: The operation log's length and ``state`` at the start of each earlier iteration, to detect repetition.
     """
 
     count: int
@@ -86,9 +86,10 @@ class RepeatOffer(Offer):
     starts: list[_IterationStart] = field(default_factory=list)
 
     def find_repeated(self, issued: Sequence[Any]) -> slice | None:
-        """Return the slice of the worker's operation log ``issued`` to copy for each skipped loop iteration.
+        """Detect that a worker's loop (e.g. over micro-batches) repeats itself, so that a dry run can skip iterations.
 
-        The slice is the latest iteration. Returns None unless the last two were identical and left the state unchanged.
+        Returns the latest iteration's slice of the operation log ``issued``. Returns None if the last two iterations
+        logged different operations or changed the loop's variables.
         """
         self.starts.append(_IterationStart(len(issued), self.state))
         if len(self.starts) < 3:
@@ -114,9 +115,9 @@ class RepeatedLoop:
     async def skips(self, remaining: int, state: Any = None) -> bool:
         """Return whether the caller should skip this loop iteration, which happens only in a dry run (on meta tensors).
 
-        This method logs a copy of the last executed iteration's operations for each skipped one. ``remaining`` is the
-        most that may be skipped: 7 means that this iteration and the next six repeat the one that just ended. ``state``
-        has the tensors and plain values that are carried into this iteration.
+        Skipping starts after two consecutive iterations log the same operations and leave ``state``, the loop's
+        variables, unchanged. The next ``remaining`` iterations, including this one, are then skipped. Their operations
+        are still logged, as copies from the last executed iteration.
         """
         if self._offers and not self._skipped and remaining > 0:
             summary = summarize_state(state)
@@ -139,10 +140,10 @@ async def repeat_each(
     last_differs: bool,
     get_state: Callable[[], Any] = tuple,
 ) -> list[R]:
-    """Return ``[await run(item) for item in items]``; on meta tensors, identical iterations reuse the last result.
+    """Return ``[await run(item) for item in items]``, but skip repeated iterations if ``worker`` is in a dry run.
 
-    Reuse requires ``is_regular``: that an iteration's collectives and computations depend only on ``get_state()``, the
-    values carried between iterations. ``last_differs`` means that the last item issues other operations than the rest.
+    A skipped iteration reuses the previous result. ``is_regular`` enables skipping. Set it only if ``get_state()``
+    alone determines an iteration's collectives and computations. With ``last_differs``, the final item always runs.
     """
     loop = RepeatedLoop(worker, is_regular)
     results: list[R] = []
