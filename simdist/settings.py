@@ -41,9 +41,9 @@ def is_built_in(component: object) -> bool:
 
 
 def declares(component: object, flag: str) -> bool:
-    """Return whether ``component``'s attribute named ``flag`` is true and, in a user's class, not inherited.
+    """Return whether ``component`` opts in to a capability through the boolean attribute named ``flag``.
 
-    A user's subclass may break what its base class promises, so it must set the attribute in its own class body.
+    Only built-in classes can inherit the flag. A user's subclass may break the capability, so must set the flag itself.
     """
     return bool(getattr(component, flag)) and (flag in vars(type(component)) or is_built_in(component))
 

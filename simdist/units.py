@@ -67,7 +67,7 @@ def normalize_characters(text: str) -> str:
 
 
 def normalize_number(text: str) -> str:
-    """Return text such as a rate with Unicode look-alikes made plain and thousands separators (space, ``'``) removed.
+    """Convert full-width digits and Unicode signs and spaces to ASCII, and drop thousands separators (space, ``'``).
 
     >>> normalize_number("1 250.5 Mbit/s")
     '1250.5 Mbit/s'
@@ -83,7 +83,10 @@ def _separator_hint(text: str) -> str:
 
 
 def _parse_plain_number(value: Any, kind: str, example: str) -> float | None:
-    """Return ``float(value)``, or None for a string like ``"5ms"``. Errors ask for "a {kind} such as {example}"."""
+    """Return ``float(value)``, or None for a non-numeric string such as ``"5ms"``.
+
+    Raises ValueError for NaN, infinity, bools and non-numeric types. ``kind`` and ``example`` appear in the message.
+    """
     if isinstance(value, bool) or not isinstance(value, (int, float, str)):
         raise ValueError(f"got {value!r}; expected a {kind} such as {example}")
     try:

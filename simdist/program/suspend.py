@@ -1,4 +1,4 @@
-"""The awaitables with which a simulated worker yields collectives and other operations to the loop that runs it."""
+"""Awaitables that suspend a simulated rank's coroutine until an operation, such as a collective, has finished."""
 
 from __future__ import annotations
 
@@ -11,18 +11,15 @@ from simdist.program.requests import Offer, Request, Wave
 
 @types.coroutine
 def issue_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
-    """Suspend the worker until the engine has executed ``wave``, a tuple of concurrent operations such as collectives.
-
-    Returns one result per operation.
-    """
+    """Suspend this rank until the concurrent operations in ``wave`` finish, and return one result per operation."""
     answers = yield wave
     return answers
 
 
 async def issue_offer(offer: Offer) -> tuple[Any, ...] | None:
-    """Ask the engine that runs the workers to do ``offer``, such as a backward pass, jointly for many workers.
+    """Ask the simulator to run a computation, such as a backward pass, for many ranks at once.
 
-    Returns ``(result,)``, or None if the engine declines and the worker must do the work itself.
+    ``offer`` describes the computation. Returns ``(result,)``, or None if the calling rank must do the work itself.
     """
     return await issue_wave(cast("Wave", offer))
 

@@ -35,7 +35,8 @@ class ExchangeOptions(NamedTuple):
 
     Attributes:
         one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
-        sends_padding: Whether to send the zero matrices that pad a batch of weights to divide evenly among ranks.
+        sends_padding: Whether padding is sent too. An optimizer divides same-shaped weight matrices evenly among ranks,
+            so it pads 6 matrices on 4 ranks with 2 all-zero matrices.
     """
 
     one_hop: bool = False
@@ -52,14 +53,14 @@ class Label:
     Attributes:
         purpose: Why the tensor is sent, such as ``grad_reduce``.
         tensor: The name under which the tensor is logged.
-        wire: Payload kind (``params``, ``grads``, ``factors``, ...), which the scenario's ``wire.*`` keys map to an
-            encoding. Use ``packed`` for payloads that the caller has already encoded.
+        wire: The kind of tensor, such as ``grads`` or ``factors`` (an optimizer's low-rank matrices). The setting
+            ``wire.<kind>`` selects the encoding. Use ``packed`` for payloads that the caller has already encoded.
         encoding: For ``packed`` payloads, the name of the encoding to log.
         encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
         method: Name of the run's optimizer, if it issued the operation; used to look up measured compute times.
-        options: Whether two replicas swap tensors instead of all-reducing them, and whether zero padding is sent.
-        scope: The parameters that the operation works on, or None if it may depend on all earlier operations.
+        options: How data-parallel replicas exchange the tensor; see :class:`ExchangeOptions`.
+        scope: The parameters whose gradients the operation waits for. With None, it waits for all earlier operations.
     """
 
     purpose: str = "optimizer"

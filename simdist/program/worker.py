@@ -34,8 +34,7 @@ class Worker:
         count: Total number of workers (the world size).
         mesh: The worker's process groups, by mesh axis (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
-        dealer: The FSDP process group while its ranks each update different whole matrices, such as MoE experts, and
-            ``mesh.shards`` is therefore set to size one (see :meth:`with_whole_matrices`). Otherwise None.
+        dealer: The original FSDP process group if :meth:`with_whole_matrices` has replaced ``mesh.shards``, else None.
         peers: Maps the ranks passed to :meth:`send` and :meth:`receive` to global ranks. None if they are global ranks.
         pipeline: The global rank of this worker's counterpart in each pipeline stage. Set by :meth:`within_stage`.
     """
@@ -54,10 +53,10 @@ class Worker:
     def labelled(
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
     ) -> Worker:
-        """Return a copy of the worker whose operations are logged under ``purpose`` and the tensor name ``tensor``.
+        """Return a copy of the worker that logs its operations under ``purpose``, a reason such as ``"grad_reduce"``.
 
-        ``wire`` is the kind of tensor sent, such as ``grads``, which selects its codec. ``encoding`` is the codec name
-        to log for tensors that the caller has already encoded, and ``method`` the name of the running optimizer.
+        ``tensor`` and ``method`` name the tensor and the optimizer. ``wire`` selects the codec by kind of tensor, such
+        as ``grads`` or ``factors`` (low-rank matrices). For already encoded tensors, ``encoding`` names the codec.
         """
         old = self.mesh.workers.label
         return self._with_label(
@@ -65,21 +64,19 @@ class Worker:
         )
 
     def with_options(self, options: ExchangeOptions) -> Worker:
-        """Return a copy of the worker that uses ``options`` to exchange tensors between data-parallel replicas."""
+        """Return a copy of the worker with new communication ``options``, such as whether replicas send padding."""
         return self._with_label(replace(self.mesh.workers.label, options=options))
 
     @property
     def scope(self) -> Scope | None:
-        """The parameters that this worker's operations depend on, used to simulate overlap with backward.
-
-        An operation waits only for the gradients of these parameters and earlier work on them; with None, for all work.
-        """
+        """The parameters whose gradients this worker's operations wait for, as set by :meth:`with_scope`."""
         return self.mesh.workers.label.scope
 
     def with_scope(self, scope: Scope | None) -> Worker:
-        """Return a copy of the worker whose operations are declared to work only on the parameters in ``scope``.
+        """Return a copy of the worker whose operations can overlap with backward in simulated time.
 
-        The time simulation can then start them once those gradients are ready. With None, they wait for all work.
+        ``scope`` names the parameters that the operations use. An operation waits only for those parameters' gradients
+        and for earlier operations on those parameters. If ``scope`` is None, it waits for all earlier operations.
         """
         old = self.mesh.workers.label
         if scope is old.scope:
@@ -96,7 +93,7 @@ class Worker:
         return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)
 
     def measuring(self, now: bool) -> Worker:
-        """Return a copy of the worker on which optimizers log diagnostic statistics only if ``now`` is true."""
+        """Return a copy of the worker with optimizer diagnostics turned on (``now=True``) or off."""
         return replace(self, measures=now)
 
     def observe(self, **values: Any) -> None:
@@ -107,16 +104,15 @@ class Worker:
         """Return a copy of the worker whose collectives across FSDP shards are no-ops, for updating unsplit matrices.
 
         Use it for a parameter such as ``[experts, rows, columns]`` that is sharded along its first dimension, so that
-        each rank holds different, complete matrices. :meth:`dealt` then selects the values for this rank's matrices.
+        each rank holds different, complete matrices.
         """
         mesh = replace(self.mesh, shards=replace(self.mesh.shards, size=1))
         return replace(self, mesh=mesh, dealer=self.mesh.shards)
 
     def dealt(self, x: Tensor, dim: int) -> Tensor:
-        """Select the entries of ``x`` that belong to the weight matrices that this rank holds.
+        """Return this rank's slice of ``x``, which has one entry per weight matrix (such as per expert) along ``dim``.
 
-        ``x`` has one entry per matrix along ``dim``, which must be a negative index. Returns all of ``x`` unless FSDP
-        ranks hold different whole matrices, such as MoE experts (see :meth:`with_whole_matrices`).
+        ``dim`` must be negative. Only a worker from :meth:`with_whole_matrices` slices ``x``; others return all of it.
         """
         return x if self.dealer is None else self.dealer.share(x, dim)
 
@@ -142,11 +138,11 @@ class Worker:
         return {}
 
     def among(self, replicas: Sequence[int]) -> Worker:
-        """Return a copy of the worker whose collectives span only the data-parallel ranks ``replicas``.
+        """Return a copy of the worker whose collectives and validation span a subgroup, as with ``dist.new_group``.
 
-        ``replicas`` are ranks on the current ``mesh.replicas`` and must include this worker's. Only they take part in
-        collectives and validation, ranked in ascending order. ``index``, ``count`` and the peers of messages still
-        refer to the whole run. The schedule must let workers issue different operations (``uniform = False``).
+        ``replicas`` lists ranks of ``mesh.replicas`` and must include this worker's rank. The subgroup ranks them in
+        ascending order. The global rank, the world size and the ranks for send and receive do not change. Your
+        ``Schedule`` subclass must set ``uniform = False``, which lets ranks issue different operations.
         """
         mesh = self.mesh.among(replicas)
         if mesh is self.mesh:
@@ -155,10 +151,10 @@ class Worker:
         return replace(self, mesh=mesh, ops=self.ops.split_evaluation(mesh.workers.index, mesh.workers.size))
 
     def within_stage(self, shape: MeshShape) -> Worker:
-        """Return a copy that sees only the replicas and shards of its own pipeline stage in the mesh ``shape``.
+        """Return a copy of the worker that treats its pipeline stage as the whole world, for pipeline-unaware code.
 
-        ``index``, ``count``, ``mesh.workers`` and the peers of messages refer to that stage, so code that knows nothing
-        about pipelines can train it. The other stages are reached by ``mesh.stages`` and :meth:`across_stages`.
+        ``shape`` gives the sizes of the full device mesh. The rank, the world size and the ranks for send and receive
+        become local to the stage. Use ``mesh.stages`` or :meth:`across_stages` to reach other stages.
         """
         assert self.index is not None
         peers = shape.group("stage_workers", self.index)
@@ -185,7 +181,7 @@ class Worker:
     def alone(self) -> Worker:
         """Return a copy of the worker with world size 1, whose collectives are no-ops.
 
-        A parameter server runs its optimizer this way. Workers that run as one batch do not support it.
+        A parameter server runs its optimizer this way. This object must represent a single rank (``index`` is set).
         """
         return replace(self, mesh=self.mesh.alone(), count=1, ops=self.ops.alone())
 
@@ -205,11 +201,11 @@ class Worker:
 
         Args:
             what: Human-readable name of the operation.
-            work: Kind of arithmetic, such as ``products`` (matmuls) or ``elementwise``; selects the device throughput.
+            work: Selects the device throughput, such as ``training`` (forward and backward matmuls) or ``elementwise``.
             format: The dtype of the matmul operands.
             kernels: Number of kernel launches, for kernels that may be too small to hide the launch overhead.
             numbers: Number of elements compressed, for compression work.
-            always: Record the operation even if it has no cost, so that overlap scheduling sees where a pass starts.
+            always: Record the operation even if it takes no time, such as to mark the start of a backward pass.
 
         Raises:
             ProgramError: If ``work`` or ``format`` is unknown, or an amount is negative or not finite.
@@ -231,9 +227,9 @@ class Worker:
     async def compute_pass(
         self, flops: float, what: str, memory_bytes: float, format: MatmulDtype, operators: PassOperators | None
     ) -> None:
-        """Spend the simulated time of a forward or backward pass named ``what``, and record it even if it is free.
+        """Spend the simulated time of a forward or backward pass named ``what``. Even a zero-cost pass is recorded.
 
-        ``format`` is the matmul dtype, and ``operators`` optionally breaks the cost down by matmuls and attention.
+        ``memory_bytes`` is memory traffic. ``format`` is the matmul dtype. ``operators`` itemizes the cost by operator.
         """
         label = self.mesh.workers.label
         request = Compute(float(flops), float(memory_bytes), what, label, format=format, operators=operators)
@@ -251,7 +247,7 @@ class Worker:
         ``transfer`` is a call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``, and ``tag`` tells
         concurrent transfers apart. ``await handle.wait()`` returns the result once it has arrived in simulated time, in
         this or a later step. Transfers run in the order of issue; their encoding and decoding time is charged
-        immediately. The training method's results must not depend on simulated time (``Schedule.timeless = True``).
+        immediately. Training results must not depend on timing: leave ``Schedule.timeless`` at its default, True.
         """
         return await begin_transfer(transfer, tag)
 
@@ -266,12 +262,11 @@ class Worker:
         queued: bool = False,
         note_bytes: int = 0,
     ) -> None:
-        """Send a tensor to worker ``to``.
+        """Send a tensor to worker ``to``. With ``wait``, block until the message has arrived.
 
-        With ``wait``, the call blocks until the message has arrived; otherwise it returns immediately. ``note`` is a
-        header, such as a step number, that is never encoded. Its size is taken to be ``note_bytes``, which must include
-        any model buffers in the note. A ``queued`` message leaves after the earlier queued messages with the same
-        receiver and tag, as on a single connection. Other messages are sent concurrently and share the bandwidth.
+        ``note`` is extra data, such as a step number or model buffers, and is never compressed. The note counts as
+        ``note_bytes`` bytes, so include the size of any buffers. ``queued`` messages with the same receiver and tag
+        leave in order, as on a single connection. Other messages are sent concurrently and share the bandwidth.
         """
         label = self.mesh.workers.label
         await issue_request(Send(self._resolve_peer(to, tag), tensor, tag, bool(wait), label, note, queued, note_bytes))

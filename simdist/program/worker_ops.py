@@ -25,18 +25,17 @@ class Gradients(Protocol):
     """The gradients, loss and model buffers from one worker's backward pass, which may be computed lazily."""
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Any:
-        """Return the gradients flattened into one tensor by ``pack``.
+        """Return the gradients flattened into one tensor by ``pack``, or a lazy tensor to pass to a collective.
 
-        An engine that batches workers returns a lazy placeholder instead, to pass to a collective. ``use`` is only a
-        hint, with which such an engine saves memory by summing gradients as it computes them. Pass the ``Reduce`` or
-        ``ReduceScatter`` object that describes the upcoming collective, or ``"own"`` if per-worker values are needed.
+        ``use`` is an optional hint. Pass the upcoming ``Reduce`` or ``ReduceScatter``, so that the simulator can save
+        memory by summing the ranks' gradients early. Pass ``"own"`` if each rank needs its own gradients.
         """
 
     def loss(self) -> Any:
-        """Return this worker's training loss, in at least float32.
+        """Return this worker's training loss in at least float32, possibly as a lazy tensor to pass to a collective.
 
-        An engine that batches workers returns a lazy placeholder instead, to pass to a collective. If the objective has
-        ``tracked_params``, the value is a vector: the loss, then 1 or 0 for whether each of those got a gradient.
+        If ``Objective.tracked_params`` lists possibly unused parameters, the result is a vector. For example,
+        ``[loss, 1, 0]`` means that only the first of two listed parameters got a gradient.
         """
 
     def buffers(self) -> Params:
@@ -56,23 +55,23 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        """Return a tensor that differs by worker: ``make(rank)``, called with this worker's global rank.
+        """Return a tensor that differs by worker: ``make(rank)``, called with the global rank.
 
-        If many workers run as one batch, their tensors are stacked as ``[replicas, shards, ...]``.
+        One object may simulate many ranks at once. Their tensors are then stacked as ``[replicas, shards, ...]``.
         """
 
     @abstractmethod
     def alike(self, x: Tensor) -> Tensor:
-        """Convert ``x``, a tensor that is equal on all workers, to the engine's layout for per-worker tensors.
+        """Make ``x``, which is equal on all ranks, broadcastable against per-rank tensors.
 
-        If workers run as one batch, this prepends replica and shard dimensions of size one. Otherwise it returns ``x``.
+        Returns ``x[None, None]`` if the simulator stacks all ranks' tensors as ``[replicas, shards, ...]``, else ``x``.
         """
 
     @abstractmethod
     def plain(self, params: Params) -> Params:
         """Return ``params``, which must be equal on all workers, in the shapes that the model uses.
 
-        An engine that stacks all workers into one tensor stores them as ``[1, 1, *shape]``; this drops the two ones.
+        The simulator may store a parameter as ``[1, 1, *shape]`` to broadcast over ranks. The result has ``shape``.
         """
 
     @abstractmethod
@@ -95,12 +94,12 @@ class WorkerOps(ABC):
         """
 
     def with_stacked_loss(self, loss: StackedLossFn | None) -> WorkerOps:
-        """Return a ``WorkerOps`` that may speed up validation with ``loss``, which evaluates many batches at once."""
+        """Return this object or a copy that validates many batches per call of the function ``loss``, if given."""
         return self
 
     @abstractmethod
     def alone(self) -> WorkerOps:
-        """Return a ``WorkerOps`` for a worker that acts as if the world size were 1, such as a parameter server."""
+        """Return a version of this object that runs forward, backward and validation as if the world size were 1."""
 
     def with_batches_of(self, index: int) -> WorkerOps:
         """Return a ``WorkerOps`` that computes gradients on the training batches of worker ``index``, not its own."""
@@ -115,34 +114,34 @@ class WorkerOps(ABC):
         return self
 
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
-        """Return ``function(*operands)``, or a lazy placeholder for it that can be passed to one collective.
+        """Return ``function(*operands)``, possibly as a lazy tensor that can be passed to one collective.
 
-        This saves memory: an engine that batches workers evaluates it for a few workers at a time, when the collective
-        runs. ``function`` must address dimensions by negative indices only. The operands' leading replica and shard
-        dimensions, if any, must match or have size one.
+        To save memory, the collective then calls ``function`` for a few ranks at a time. Operands may stack many ranks
+        as ``[replicas, shards, ...]``, so ``function`` must use negative ``dim`` arguments. The operands must be
+        broadcastable in those two dimensions.
         """
         return function(*operands)
 
     def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
-        """Return ``function(x)`` for a collective's output ``x``; the workers of a process may share one evaluation.
+        """Return ``function(x)`` for a collective's output ``x``. Ranks simulated in one process may share the result.
 
-        The result is read-only. All workers must pass equivalent functions, and only one function for each ``x``.
+        The result is read-only and is cached by ``x`` alone. All calls with the same ``x`` must compute the same value.
         """
         return function(x)
 
     def start_reduction(self, x: Any, use: UsageHint, key: Hashable, owned: bool = False) -> Any:
-        """Add ``x`` early to the upcoming all-reduce or reduce-scatter ``use``, so that ``x`` can be freed sooner.
+        """Accumulate ``x`` into the sum of an upcoming all-reduce or reduce-scatter, so that ``x`` can be freed early.
 
-        Returns the value to pass to that collective: a placeholder, or ``x`` if the engine does not sum early. ``key``
-        tells a worker's concurrent reductions apart, and ``owned`` allows the engine to overwrite ``x``.
+        The argument ``use`` describes that collective, and ``key`` tells concurrent collectives apart. ``owned`` allows
+        overwriting ``x``. Returns the input for the collective: a placeholder, or ``x`` if nothing was accumulated.
         """
         return x
 
     def find_partial_sum(self, use: UsageHint, key: Hashable) -> Tensor | None:
-        """Return a running sum of other workers' inputs to the upcoming reduction ``use``, or None if unavailable.
+        """Return a partial sum of lower ranks' inputs to an upcoming reduction, or None if no reusable sum exists yet.
 
-        To save a copy, the caller may add its own input in place and pass the sum to :meth:`start_reduction`, with the
-        same ``key``, which identifies the reduction.
+        To save a copy, add this rank's input in place. Then pass the sum to :meth:`start_reduction` with the same
+        ``use`` (the description of the collective) and ``key`` (which tells concurrent collectives apart).
         """
         return None
 
@@ -155,7 +154,7 @@ class WorkerOps(ABC):
 
     @abstractmethod
     def realize(self, x: Any) -> Tensor:
-        """Compute and return the tensor behind a lazily evaluated loss or gradient ``x``; return a tensor unchanged."""
+        """Materialize the lazily computed loss or gradient ``x``. If ``x`` is already a tensor, return ``x``."""
 
 
 class SingleWorkerOps(WorkerOps):

@@ -69,7 +69,7 @@ class RunRecord(Protocol):
         """
 
     def is_intact(self) -> bool:
-        """Return whether, after an exception, the workers still hold the last completed step's state to checkpoint."""
+        """Return whether the last completed step can still be checkpointed after an exception."""
 
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
         """Write all workers' training states to ``folder``; return ``(range of ranks, file description)`` pairs."""
@@ -146,10 +146,10 @@ class RunCheckpointer:
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
 
     def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:
-        """Return the checkpoint to resume from, going back if a new total step count changes past learning rates.
+        """Return a checkpoint that matches the learning rate schedule after the total step count has changed.
 
         For example, with a decay over the last 20% of steps, extending a run from 100 to 200 steps needs a checkpoint
-        from before the old decay began. Returns ``latest`` if it is still valid, or if no earlier checkpoint is.
+        from before the old decay began. Returns the newest matching checkpoint, or ``latest`` if none matches.
         """
         scenario = self._scenario
         moved = scenario.lr_schedule.decay_fraction is not None and latest.scenario["steps"] != scenario.steps

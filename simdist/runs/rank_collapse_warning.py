@@ -12,9 +12,9 @@ PATIENCE = 5
 
 
 class RankMonitor:
-    """Calls ``warn(message)`` once if a weight's low-rank updates keep having under half the configured matrix rank.
+    """Detects rank collapse in a low-rank optimizer, and calls ``warn(message)`` once per run.
 
-    Optimizers log each such update as a row of their diagnostics, which :meth:`consume_reports` inspects.
+    Collapse means that ``PATIENCE`` consecutive updates of one weight have less than half the configured matrix rank.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
@@ -26,8 +26,7 @@ class RankMonitor:
     def consume_reports(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Check one step's optimizer diagnostics for rank-deficient updates, and return the ``rows`` to log.
 
-        Rows that report such an update are meant only for this monitor, so they are dropped. Warns, once per run, when
-        the same weight matrix has been reported for ``PATIENCE`` consecutive updates.
+        Rows that report such an update are meant only for this monitor, so they are dropped.
         """
         for row in rows:
             if RANK_LOSS in row and not self._warned:

@@ -44,9 +44,9 @@ class Session:
         ledger, trace: the table of all collectives and messages with their bytes, and the Perfetto timeline.
         extra: additional entries for ``summary.json``.
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
-        publish: called after a checkpoint or the final result has been written.
+        publish: a hook that can upload the run folder. It runs after each checkpoint and after the final result.
         display_name: maps the run folder's path to the name shown in messages.
-        resume_command: returns the shell command that resumes the run, given a function such as ``display_name``.
+        resume_command: returns the shell command that resumes the run. Its argument formats the paths in the command.
         is_saved_only_at_url: returns whether the last checkpoint is complete only in remote storage, not locally.
         hooks: the user's callbacks.
         tracker_logger: forwards the step metrics and the summary to experiment trackers.
@@ -93,7 +93,7 @@ class Session:
 
     @contextmanager
     def rebuild_history(self) -> Iterator[None]:
-        """Context manager that clears the run's metrics, communication log and trace, and restores them on an error."""
+        """Clear the metrics, communication log and trace for the ``with`` body to refill; roll back on an error."""
         rows = self.recorder.steps, self.recorder.diagnostic_rows
         ledger = self.ledger
         trace = self.trace
@@ -109,7 +109,7 @@ class Session:
             raise
 
     def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
-        """Restore a checkpoint's per-step metrics and optimizer diagnostics, and continue from its wall time."""
+        """Restore a checkpoint's per-step metrics, optimizer diagnostics and elapsed wall-clock time."""
         self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
@@ -133,10 +133,10 @@ class Session:
         self.progress.log(news)
 
     def record_nodes(self, holder: BaseEngine, after_step: int) -> None:
-        """Record in ``environment.json`` which machines run the steps after ``after_step``. ``holder`` is the engine.
+        """Record in ``environment.json`` the machines on which ``holder`` executes the steps after ``after_step``.
 
-        Warns if the machines round floats differently from each other or from those that ran the earlier steps. Raises
-        InputError instead if ``engine.other_arithmetic`` is ``refuse``.
+        All machines of a run, past and present, should round floats identically. A mismatch logs a warning, or raises
+        InputError if the setting ``engine.other_arithmetic`` is ``refuse``.
         """
         refuse = self.scenario.engine.other_arithmetic == "refuse"
         nodes = holder.nodes()
@@ -244,9 +244,9 @@ class Session:
 
 
 def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:
-    """Return a caption that says which parameters the last validation loss in the per-step metrics ``rows`` refers to.
+    """Return a caption for the last validation loss in ``rows``, such as "the parameters after step 90, ...".
 
-    ``evaluation_of`` is ``"each"`` if every replica's own parameters were evaluated and their losses averaged.
+    ``evaluation_of`` says which weights were evaluated: the replicas' ``"mean"``, ``"each"`` replica's, or ``"both"``.
     """
     measured = [row["step"] for row in rows if row["val_loss"] is not None]
     if not measured:

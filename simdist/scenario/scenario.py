@@ -98,17 +98,18 @@ class Scenario(Settings):
         dtype: dtype of the parameters and optimizer state, and of everything else unless ``precision`` is set.
         accumulate: number of micro-batches of size ``workload.batch`` per worker and step; the loss is their mean.
             With ``mesh.stages``, they flow through the pipeline.
-        accumulate_sync: when gradients are reduced: after the ``last`` micro-batch only (as with DDP's ``no_sync`` or
-            FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch. ``shards`` reduce-scatters
-            after each one, and averages over replicas once, as with FSDP2's ``set_requires_all_reduce(False)``.
+        accumulate_sync: when gradients are reduced: ``last``, ``every`` or ``shards``. ``last`` reduces after the last
+            micro-batch only (DDP's ``no_sync``, FSDP2's ``set_requires_gradient_sync(False)``). ``every`` reduces after
+            each micro-batch. ``shards`` reduce-scatters after each micro-batch and averages over replicas once (FSDP2's
+            ``set_requires_all_reduce(False)``).
         clip_grad_norm: maximum global gradient norm, over all parameters and shards, applied before the update.
-        clip_grad_scope: which gradient ``clip_grad_norm`` limits: the ``global`` mean, or each ``replica``'s own before
-            replicas communicate. ``global`` costs an all-reduce if the optimizer, like Dion, never forms the mean.
+        clip_grad_scope: what ``clip_grad_norm`` clips: the ``global`` mean gradient, or each ``replica``'s local
+            gradient. ``global`` costs an all-reduce if the optimizer, like Dion, never forms the mean.
         activation_checkpointing: which activations each non-root FSDP unit saves for the backward pass, which
             recomputes the rest. ``none`` saves all, ``selective`` saves the outputs of attention and of every second
             matmul, and ``full`` (or ``true``) saves only the input. It affects time and memory, not values.
         weight_decay_groups: weight decay by parameter name pattern, overriding the optimizer's; later patterns win.
-        losses: a measured loss curve for ``simdist plan``, which takes the place of training.
+        losses: a loss curve measured elsewhere. The dry run ``simdist plan`` combines the curve with simulated times.
     """
 
     #: The kinds of sections whose class is selected by name.
@@ -222,10 +223,8 @@ class Scenario(Settings):
         """The dtype of the matmul inputs in the forward and backward passes, which determines their simulated speed.
 
         This is ``precision.param_dtype`` if set. Otherwise it is the narrower of ``dtype`` and ``wire.params``, the
-        dtype in which FSDP all-gathers parameters.
-
-        ``wire.params`` is ignored if the model is unsharded and replicas send each other their weights, as with a
-        parameter server, because it then applies only to those messages.
+        dtype in which parameters are sent. Unsharded replicas that exchange weights, as with a parameter server, are an
+        exception. There, ``wire.params`` affects only the messages.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
@@ -335,7 +334,7 @@ def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool
 
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
-    """Raise InputError if the optimizer cannot handle a weight matrix of the FSDP ``units`` once it is sharded."""
+    """Raise InputError if the optimizer does not support the shape or sharding of a matrix in the FSDP ``units``."""
     mesh = scenario.mesh.shape.per_stage
     rule = scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):

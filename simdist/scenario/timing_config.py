@@ -54,13 +54,12 @@ class MeshSettings(Settings):
             step unless this is true.
         gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
             pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
-            together after the backward pass, crossing the slow links once. Null selects ``by_unit``, with two
-            exceptions: the optimizer synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP
-            only shards), or the gradient compressor needs collectives between shards (``matrices: whole``).
-        matrix_batches: how a matrix optimizer batches its work. Null processes all matrices at once and sends their
-            factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). With ``owners``, if n
-            workers divide the optimizer's work, each batch has n equally shaped matrices, and three batches are in
-            flight (like Dion in microsoft/dion).
+            together after the backward pass. Null selects ``by_unit``, with two exceptions: the optimizer synchronizes
+            the replicas itself with low-rank matrices (as in microsoft/dion), or the shards compress each gradient
+            matrix jointly (the compressor's option ``matrices: whole``).
+        matrix_batches: how an optimizer such as Muon batches the weight matrices. Null processes all matrices at once
+            and fuses their collectives (like Muon, NorMuon and Dion2 in microsoft/dion). With ``owners``, a batch has
+            one equally shaped matrix per participating worker, and three batches are in flight (like Dion there).
         send_padding: whether replicas also exchange padding, as in microsoft/dion. Each stack of equally shaped
             matrices is padded with all-zero ones to a multiple of the number of workers that compute its updates. Null
             sends the padding only with ``matrix_batches: owners``.
@@ -69,8 +68,8 @@ class MeshSettings(Settings):
             rounds only once. With a low-rank optimizer such as Dion and no sharding, both replicas then orthonormalize
             all factors, instead of half each. It has no effect with more than two replicas.
         shard_dim: the dimension along which parameters are sharded. Null uses dimension 0 and pads it to a multiple of
-            ``shards``, as FSDP2 does. ``auto`` uses the dimension with the least padding for parameters that would
-            otherwise be over 10 % larger, such as fewer experts than shards (like ``Shard(1)`` in torchtitan).
+            ``shards``, as FSDP2 does. If padding adds over 10 % to a parameter, ``auto`` picks the dimension with the
+            least padding (like ``Shard(1)`` in torchtitan). An example is a stack of 4 experts on 8 shards.
     """
 
     replicas: PositiveInt = 1
@@ -197,9 +196,9 @@ class Conditions(Settings):
 
 
 def check_overlap_source(overlap: Overlap, launched: bool) -> None:
-    """Raise InputError if this kind of run does not support the compute/communication ``overlap`` policy.
+    """Raise InputError if the compute/communication ``overlap`` policy does not suit the training loop.
 
-    ``launched`` is true for a user's own ``torch.distributed`` script, and false for simdist's training loop.
+    A user's own script (``launched``) cannot use ``ddp`` or ``fsdp``. simdist's built-in loop cannot use ``streams``.
     """
     if launched and not overlap.suits_scripts:
         raise InputError(
@@ -216,9 +215,8 @@ def check_overlap_source(overlap: Overlap, launched: bool) -> None:
 def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
     """Raise ValueError if the compute or overlap settings in ``timed`` conflict with its device mesh or each other.
 
-    Args:
-        timeless: False if the training results depend on simulated time, such as the order in which messages arrive.
-            Some overlap policies do not support that.
+    ``timeless`` means that training results are independent of timing, such as the order in which messages arrive.
+    Simulating DDP's or FSDP's overlap of communication with computation requires ``timeless``.
     """
     mesh = timed.mesh.describe_size()
     for worker in timed.compute.speeds:

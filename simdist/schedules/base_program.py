@@ -17,12 +17,11 @@ from simdist.program.program import Donation, Program, Report
 
 
 class ReplicaProgram(Program):
-    """Base class for a rank's training loop: each step trains its model replica, synchronizes, and validates if due.
+    """Base class for a rank's training loop, which trains a replica, synchronizes it with the others and validates.
 
-    ``job`` holds the run's model, mesh and optimizer settings. ``replica_job``, if given, replaces it for forward,
-    backward and the optimizer step: in local SGD, it describes one replica that trains alone. The loop's state is a
-    :class:`WorkerState` (parameter shards, optimizer states and buffers), or a named tuple with one in the field
-    ``trained``.
+    ``job`` holds the run's model, mesh and optimizer settings. Forward, backward and the optimizer use ``replica_job``
+    instead, if given. For example, local SGD passes a ``replica_job`` with a single replica. Either ``state`` or its
+    named-tuple field ``state.trained`` must be a :class:`WorkerState` (parameter shards, optimizer states and buffers).
     """
 
     #: Whether each replica trains its own parameters, whose mean is the model.
@@ -37,7 +36,7 @@ class ReplicaProgram(Program):
         self.replica = Replica(replica_job or job)
 
     def get_trained(self, state: Any) -> WorkerState:
-        """Return the part of the loop's ``state`` that holds parameter shards, optimizer states and buffers."""
+        """Return the parameter shards, optimizer states and buffers from this rank's training ``state``."""
         trained: WorkerState = state if isinstance(state, WorkerState) else state.trained
         return trained
 
@@ -46,7 +45,7 @@ class ReplicaProgram(Program):
         return None
 
     def ends_with_update(self, step: int) -> bool:
-        """Return whether nothing reads the old weights after the optimizer in ``step``, so it may update in place."""
+        """Return whether the optimizer may update in place, because the rest of ``step`` needs no old weights."""
         return False
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:
@@ -77,10 +76,10 @@ class ReplicaProgram(Program):
     async def finish_step(
         self, worker: Worker, state: Any, step: int, report: Report, before: Any = None
     ) -> tuple[Any, Report]:
-        """End a training step: return its state and its metrics ``report``, with validation results if they are due.
+        """End a training step and return ``(state, report)``. If validation is due, add its metrics to ``report``.
 
-        If the parameters changed after the optimizer step, such as by averaging replicas, pass the state from before
-        the step as ``before``. The EMA or SWA average of the weights is then recomputed with the changed parameters.
+        If the parameters changed after the optimizer ran, such as by averaging replicas, set ``before`` to the state at
+        the start of the training step. The EMA or SWA average is then recomputed with the changed parameters.
         """
         if before is not None:
             trained = self.get_trained(state)

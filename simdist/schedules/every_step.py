@@ -15,9 +15,9 @@ from simdist.schedules.schedule import Schedule, schedules
 
 @schedules.register("every_step")
 class EveryStep(Schedule):
-    """Synchronous: gradients are averaged over all workers in every step.
+    """Synchronous training: gradients are averaged over all workers in every step.
 
-    Paper: None. This is the default: DDP, FSDP or HSDP, depending on the mesh.
+    Paper: None. This default schedule is plain DDP, FSDP or HSDP, depending on the mesh.
 
     Bytes: All gradients are all-reduced once per step, in the encoding that the setting ``wire.grads`` selects.
 

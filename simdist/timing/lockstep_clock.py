@@ -38,8 +38,8 @@ class StepTimes:
 class ExposedTimeTracker:
     """Tracker of each step's exposed (non-compute) time, such that exposed and compute time sum to the run time.
 
-    If workers drift apart, the time between the ends of two steps can be less than the mean compute time. The deficit
-    is carried over to the following steps.
+    If some workers run ahead, a step can add 3 s to the run although the average worker computes for 4 s. That step's
+    exposed time is 0. The extra 1 s is subtracted from the exposed time of later steps.
     """
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class LockstepClock:
         return {**state, "in_flight": [list(one.start) for one in self._in_flight]} if self._in_flight else state
 
     def change_mesh(self, simulator: StepSimulator) -> None:
-        """Time later steps with ``simulator``, for a new set of workers that start together with nothing in flight."""
+        """Switch to the ``simulator`` of a new device mesh. Its workers start together, with no pending collectives."""
         self._simulator = simulator
         self._start = self._now
         self._lag = None

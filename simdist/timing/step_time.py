@@ -127,7 +127,7 @@ class _PreparedStep:
 
     @cached_property
     def plans(self) -> tuple[tuple[Plan, ...], ...]:
-        """The algorithm of each process group, for every collective in order."""
+        """The algorithms, such as ring or tree: ``plans[i][g]`` runs the step's i-th collective in process group g."""
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in self.costs.graph.tasks:
             if task.collective is not None:
@@ -150,7 +150,7 @@ class _PreparedStep:
 
     @cached_property
     def detached(self) -> DetachedGraph:
-        """The task graph, with its non-blocking collectives on a stream of their own."""
+        """The training step's task graph, with all non-blocking collectives moved to one background stream."""
         return detach_transfers(self.costs.graph)
 
 
@@ -159,13 +159,13 @@ class StepSimulator:
 
     Args:
         network: routes and links between the workers.
-        mesh: the sizes of the device mesh: (replicas, shards), optionally followed by stages, tensor and experts.
+        mesh: the sizes (replicas, shards), optionally followed by the pipeline, tensor and expert parallel sizes.
         collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         overlap: policy for overlapping communication with computation.
         exact: always simulate every message event by event, without the faster closed-form and symmetry shortcuts,
             which give the same times.
-        shared: results from simulators whose networks differ from this one only in their link capacities.
+        shared: a cache of task graphs and timings to share among simulators whose networks differ only in bandwidth.
     """
 
     #: Maximum total number of elements in the cached step timings.
@@ -255,7 +255,7 @@ class StepSimulator:
     ) -> None:
         """Simulate a step, calling ``watch(time, bit/s in use on each link)`` whenever the link usage changes.
 
-        It is step ``number`` (from 1) of the run, and worker i starts it at ``clock + lag[i]`` simulated seconds.
+        ``number`` is the step's 1-based index in the run. Worker i starts at ``clock + lag[i]`` simulated seconds.
         """
         prepared = self._look_up(step)
         seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
@@ -317,9 +317,6 @@ class StepSimulator:
     def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
         """Try to compute each task's start and end without an event simulation of the whole step; None if that fails.
 
-        The first shortcut is a closed-form formula. The second splits the step wherever all later tasks depend on all
-        earlier ones, and times each section separately.
-
         ``seconds`` [tasks, workers] holds the task durations. Worker i starts at ``clock + lag[i]`` simulated seconds.
         """
         times = self._evaluate_closed_form(graph, seconds, lag, clock)
@@ -350,10 +347,10 @@ class StepSimulator:
 def summarize_times(
     graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
-    """Return a step's duration, compute time and overlapped time, given each task's start and end on each worker.
+    """Return a step's duration, compute time and compute/communication overlap, given its operations' ``times``.
 
     Args:
-        kernels: each worker's compute seconds in the kernels of collectives.
+        kernels: the seconds that each worker's device spends in communication kernels; excluded from compute time.
         earlier_begin, earlier_end: times of the non-blocking collectives from earlier steps; shape [tasks, workers].
     """
     begin_times = times.begin
@@ -424,9 +421,9 @@ def _union_length(begin: Floats, end: Floats) -> Floats:
 
 
 def _round_lag(lag: float, duration: float) -> float:
-    """Round a worker's start delay to about 1e-13 of the step duration, so that it settles on one exact value.
+    """Round ``lag``, a worker's delay behind the fastest worker, to a multiple of about ``1e-13 * duration``.
 
-    Otherwise the last bits would keep changing, and the cache of step times would never hit.
+    Otherwise the last bits would change from step to step, and the cache of step times would never hit.
     """
     grid = math.ldexp(1.0, math.frexp(duration)[1] - 44)
     return round(lag / grid) * grid if grid else lag  # the grid underflows to zero for tiny durations

@@ -57,13 +57,13 @@ class ByteGPT(Workload):
         parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
             or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
-        fields: ``{text: NAME}``, the same as ``field``. Fine-tuning records with other fields, such as prompts, need
-            the ``transformers`` workload (docs/data.md).
+        fields: Another way to set ``field``: ``{text: body}`` reads the column ``body``. To fine-tune on several
+            columns, such as prompts and responses, use the ``transformers`` workload (docs/data.md).
         validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
-        partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
-            (docs/data.md). If null, every replica samples from all the data.
-        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
-            contains.
+        partition: How replicas divide the training data (docs/data.md). ``iid`` divides it at random. ``file``,
+            ``document`` and ``source`` (a record's origin) keep each such group together. ``dirichlet`` divides each
+            source in random proportions. If null, every replica samples from all the data.
+        repeat: Whether to suppress the warning that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per byte"

@@ -115,10 +115,10 @@ def _attend_heads(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 
 class _FoldedAttention(torch.autograd.Function):
-    """Fused attention under ``vmap``, with the mapped dimension folded into the batch.
+    """A custom ``vmap`` rule for fused attention, which folds the mapped dimension into the batch.
 
-    Under ``vmap``, the kernel does not see that its inputs need gradients, and so drops the log-sum-exp that its
-    backward pass needs (pytorch/pytorch#191085). A ``vmap`` rule gets the underlying tensors, which autograd tracks.
+    ``vmap``'s tensor wrappers hide ``requires_grad``, so the kernel drops the log-sum-exp that its backward pass needs
+    (pytorch/pytorch#191085). This rule calls the kernel on the unwrapped tensors, where ``requires_grad`` is visible.
     """
 
     @staticmethod

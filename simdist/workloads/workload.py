@@ -84,16 +84,16 @@ class Unit:
     """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.
 
     Attributes:
+        params: The name, unsharded shape and role of each parameter.
         root: Whether this is the root unit (embedding, final norm, head), which FSDP2 by default keeps gathered until
             the backward pass.
         forward_flops: FLOPs of the forward pass, per worker and micro-batch.
         backward_flops: FLOPs of the backward pass, per worker and micro-batch.
         calls: Number of calls per forward pass; FSDP2 gathers the unit for each call. 0 for an unused unit.
-        differentiated: Whether the backward pass runs through the unit. False if it and all before it are frozen.
+        differentiated: Whether backward runs through the unit. False if this unit and all earlier units are frozen.
         again: The fraction of the forward FLOPs that each activation checkpointing mode recomputes.
-        gradients: One (indices into ``params``, readiness) pair per gradient; empty if unknown. There are several
-            indices if a weight, such as a fused QKV, is split into several ``params``. The readiness has the fraction
-            of the unit's backward that has run when the gradient is ready.
+        gradients: When each gradient becomes ready during backward, as (indices into ``params``, ``GradientReadiness``)
+            pairs; empty if unknown. A weight that is split into several ``params``, such as QKV, has several indices.
         _operators: FLOP, element and kernel counts of the matmuls and attention in (forward, backward). None if they
             are unknown or the unit is not called exactly once.
     """
@@ -141,8 +141,8 @@ class Task(LegacyTask, ABC):
 
     Attributes:
         units: The FSDP units in forward order, root first. Every parameter belongs to exactly one.
-        stretches: The parts of the forward pass in execution order, each of which stays within one FSDP unit. None
-            means one part per unit, with the root last.
+        stretches: The segments of the forward pass in execution order. Each stays within one FSDP unit. None means one
+            segment per unit. The root unit, which holds the output head, then runs last.
         data_hash: SHA-256 of the training data, recorded in ``environment.json``.
         samples_per_step: Number of examples (for text, bytes or tokens) in one worker's batch.
         unit: What ``samples_per_step`` counts, such as ``tokens``.
@@ -152,15 +152,15 @@ class Task(LegacyTask, ABC):
             of the concatenation must equal the mean of the separate losses for all parameter values, and the model must
             not draw random numbers. Losses that weight examples (padding), mix them or sum over them do not qualify.
         vectorises: Whether the loss is safe under ``torch.func.vmap``.
-        audited: Whether to verify ``joins`` periodically against per-worker losses. Set if ``joins`` is a user's claim.
+        audited: Whether to verify ``joins`` periodically against per-worker losses. True if the user enabled ``joins``.
         output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
         notes: Messages shown to the user before the run, such as skipped files and assumptions.
         data_shards: The disjoint parts of the training data, or None if all workers sample from all the data or no data
             is loaded. Training loops use :meth:`shard_sizes` and :meth:`shard_batch`.
-        metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
-            mean of the per-batch losses from :meth:`judge`.
+        metrics: Names of the validation metrics that :meth:`score` returns, starting with ``loss``. If empty,
+            validation only averages the per-batch losses, which :meth:`judge` computes.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
         validates_safely: Whether validation can be trusted not to raise. If False, a step that evaluates does not
             update the state in place, so that the old state can still be saved after an error.
@@ -168,7 +168,7 @@ class Task(LegacyTask, ABC):
         saves_adapter_only: Whether training changes only an adapter, such as LoRA. :meth:`save_config` then writes the
             adapter's weights too, and no full state dict is saved.
         differs_from_plan: Whether batch shapes are known to differ from those in ``simdist plan``'s cost estimates.
-        tensor_split: The collectives of tensor parallelism, if the task is one rank's part of such a model, or None.
+        tensor_split: The collectives that tensor parallelism adds on this rank, or None without tensor parallelism.
         expert_split: Like ``tensor_split``, for expert parallelism.
         label_counter: Counts a micro-batch's labels to weight its loss within a step, or is None for equal weights.
     """
@@ -216,38 +216,38 @@ class Task(LegacyTask, ABC):
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return the data of one micro-batch of training step ``step``; ``slot`` is its index across all workers.
+        """Return micro-batch number ``slot``, counted across all workers, of training step ``step``.
 
         Examples depend only on their position in the step's global batch: slot 1 with batch size 4 gets examples 4 to
-        7, as do slots 2 and 3 with batch size 2. Batch shapes may vary only if :attr:`scale_costs` is set.
+        7. If batch shapes vary, :attr:`scale_costs` must be set to adjust the FLOP counts for each batch.
         """
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
         """Split the training data into ``count`` disjoint shards by the method ``partition``, such as by label.
 
-        Raises InputError if the data cannot be split in this way, as the base implementation always does.
+        Raises InputError if the data cannot be split in this way. The base implementation always raises.
         """
         raise InputError(f"workload.partition: got {partition.name} for data that cannot be divided; expected null")
 
     def shard_sizes(self, default_count: int) -> tuple[int, ...]:
         """Return the number of examples in each shard of the training data.
 
-        If the data is not sharded, return the size of the whole dataset (1 if unknown) ``default_count`` times.
+        Unsharded data counts as ``default_count`` shards. Each then has the size of the whole dataset (1 if unknown).
         """
         return (self.examples or 1,) * default_count if self.data_shards is None else self.data_shards.sizes
 
     def shard_batch(self, data_shard: int, slot: int, step: int) -> Any:
-        """Return a micro-batch of ``step`` drawn from shard number ``data_shard`` of the data (all data if unsharded).
+        """Sample a micro-batch from dataset shard number ``data_shard``, or from all data if the dataset is unsharded.
 
-        ``slot`` is the micro-batch's index across all workers, as in :meth:`batch`. To train on a chosen shard, pass
-        ``data_shard`` to ``Replica.train`` or ``Job.objective``, which call this method.
+        The training step number ``step`` and the micro-batch's index across all workers, ``slot``, seed the sampling.
+        To train on a chosen shard, pass ``data_shard`` to ``Replica.train`` or ``Job.objective``.
         """
         return self.batch(slot, step) if self.data_shards is None else self.data_shards.sample(data_shard, slot, step)
 
     def worker_batch(self, slot: int, slots_per_worker: int, step: int, data_shard: int | None = None) -> Any:
-        """Return a worker's micro-batch of ``step``, from its own dataset shards or from shard number ``data_shard``.
+        """Return micro-batch number ``slot``, counted across all workers, of training step ``step``.
 
-        ``slot`` is the micro-batch's index across all workers, and belongs to worker ``slot // slots_per_worker``.
+        ``data_shard`` selects the dataset shard to sample. None uses the data of worker ``slot // slots_per_worker``.
         """
         if data_shard is not None:
             return self.shard_batch(data_shard, slot, step)
@@ -291,8 +291,8 @@ class Task(LegacyTask, ABC):
     def list_layers(self) -> Sequence[Layer] | None:
         """Return the model and loss as a sequence of layers for pipeline parallelism, or None if it is not sequential.
 
-        Each layer passes one tensor to the next, and must cover one FSDP unit. If :attr:`stretches` lists the parts of
-        the forward pass, such as the embedding, each block and the head, there must be one layer per part instead.
+        Each layer passes one tensor to the next. Return one layer per segment of the forward pass, such as the
+        embedding, a block or the head. :attr:`stretches` lists the segments; by default, each FSDP unit is one segment.
         """
         return None
 
@@ -362,7 +362,7 @@ class Size(NamedTuple):
     Attributes:
         tensors: Number of parameter tensors.
         parameters: Total number of parameter elements.
-        batch: Lower bound on the number of activation elements alive at once for one worker's batch.
+        batch: Lower bound on one worker's peak activation memory, in elements.
     """
 
     tensors: int = 0
@@ -386,13 +386,13 @@ class Workload(Settings, ABC):
     saves_model: ClassVar[bool] = False
 
     def list_user_functions(self) -> dict[str, str]:
-        """Map each setting that names a user function affecting the loss to that function's import path."""
+        """Return the user-supplied functions that affect the loss, as ``{setting name: import path}``."""
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return how many activation elements fused attention avoids storing for one worker's batch.
+        """Return how many extra activation elements unfused attention stores for one worker's batch.
 
-        The activation count from :meth:`size` includes them, so they are subtracted to estimate GPU memory.
+        :meth:`size` counts these elements. The GPU memory estimate subtracts them, because GPUs use fused attention.
         """
         return 0
 

@@ -1,13 +1,12 @@
 """Serialization of ``program.json``, the operation log from which a run can be re-simulated on another network.
 
-For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
-one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. A step is a list of waves (sets
-of operations that a worker issues together). A wave is stored as ``null`` if it equals the wave at the same position of
-the preceding structure.
+A training step is a list of waves. A wave is a set of operations that a worker issues together.
 
-For asynchronous runs, ``waves`` lists the distinct waves, and ``workers`` holds each worker's wave indices and step
-metrics. For a user's script run by ``simdist launch``, ``steps`` lists the wave indices of the distinct steps, and each
-worker has indices into ``steps`` instead.
+If all workers issue the same operations, training step i is ``structures[steps[i]]``. A ``null`` wave repeats the wave
+at that position in the previous entry of ``structures``. ``mesh_changes`` records each resume on another mesh.
+
+For asynchronous runs, ``workers`` holds each worker's metrics and its indices into ``waves``. For ``simdist launch``,
+each worker has indices into ``steps`` instead. Each entry of ``steps`` is then a list of indices into ``waves``.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, Pa
 
 
 class ProgramFile:
-    """The contents of ``program.json``: each step's collectives and computations, if all workers issue the same ones.
+    """The log of each step's collectives and computations (``program.json``) for a synchronous SPMD run.
 
     The log holds no tensors, and is used to re-simulate a run on another network. Identical steps are stored once.
 
@@ -207,10 +206,10 @@ def parse_event_log(data: Any) -> EventLog:
 
 
 def _check_streams(step: list[WaveOps]) -> None:
-    """Validate the CUDA stream annotations in one logged step of a user's script, and raise ValueError if malformed.
+    """Raise ValueError if the CUDA stream annotations in one logged step of a user's script are malformed.
 
-    ``step`` lists groups of operations that were issued together. Each group must end with exactly one ``StreamOp``,
-    which names the group's stream and may wait only for earlier groups.
+    Each entry of ``step`` lists operations that were issued together, and must end with exactly one annotation
+    (``StreamOp``). The annotation names the entry's stream and may wait only for earlier entries.
     """
     for number, (*ops, place) in enumerate(step):
         if not isinstance(place, StreamOp) or any(isinstance(op, StreamOp) for op in ops):

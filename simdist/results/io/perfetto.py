@@ -83,7 +83,8 @@ class PerfettoTrace:
     def add_step(self, step: int, times: StepTimes) -> None:
         """Draw each worker's computations and collectives in training step ``step``, at their simulated ``times``.
 
-        Only the first ``MAX_TRACE_STEPS`` steps are drawn, plus up to that many that overlap a non-blocking collective.
+        The first ``MAX_TRACE_STEPS`` steps are drawn. So are the first ``MAX_TRACE_STEPS`` steps that start or end with
+        a non-blocking collective in flight.
         """
         timing = times.timing
         overlaps, self._in_flight = self._in_flight or bool(timing.in_flight), bool(timing.in_flight)
@@ -107,8 +108,8 @@ class PerfettoTrace:
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
         """Draw the operations of an asynchronous or pipeline-parallel run at their simulated start and end times.
 
-        ``events`` must include all operations of the first ``steps`` training steps. In a pipeline, events are labeled
-        with their step, and with their micro-batch or receiver.
+        ``events`` must include all operations of the first ``steps`` training steps. In a pipeline, every event shows
+        its step. Forward and backward passes also show their micro-batch, and sends show their destination rank.
         """
         staged = mesh.stages > 1
         if staged:
@@ -127,7 +128,7 @@ class PerfettoTrace:
             self.add_event(event.op, event.members, start, event.end, **args)
 
     def _select_stages(self, mesh: MeshShape, steps: int) -> None:
-        """Choose the workers to draw so that they form whole pipelines; store ``steps``, the number of steps traced."""
+        """Limit the trace to all ranks of the first few pipelines, and record that it covers ``steps`` steps."""
         pipelines = mesh.list_groups("stages")[: max(1, MAX_TRACE_WORKERS // mesh.stages)]
         axes = [axis for axis in ("replicas", "stages", "shards", "tensor") if mesh.size(axis) > 1]
         self._pipeline = {"workers": pipelines[0], "steps": steps}

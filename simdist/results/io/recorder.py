@@ -98,12 +98,12 @@ class Recorder:
         further: bool = False,
         changed_code: Sequence[str] = (),
     ) -> None:
-        """Prepare to resume a run in the existing folder. No file is written until :meth:`record_nodes` is called.
+        """Prepare to resume a run in the existing folder. Files change only once the machines have been checked.
 
         Args:
             scenario_yaml: the run's settings for the remaining steps, as YAML text.
             environment: the contents of the folder's ``environment.json``.
-            further: whether the run gets more steps or another device mesh, which makes ``summary.json`` outdated.
+            further: whether ``summary.json`` becomes outdated, because the step count grows or the device mesh changes.
             changed_code: names of the user's functions and classes that have changed since the completed steps ran.
         """
         self._extending = further
@@ -136,7 +136,7 @@ class Recorder:
         return revised + warnings
 
     def record_code_changes(self, after_step: int, files: Sequence[str]) -> None:
-        """Note the user's source files that changed before resuming after ``after_step``, for ``environment.json``."""
+        """Record that the steps after ``after_step`` run with edited versions of the user's source ``files``."""
         files = [*files, *self._changed_code] if after_step else []
         changes = [change for change in self._environment.get("code_changes", []) if change["after_step"] < after_step]
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
@@ -144,7 +144,7 @@ class Recorder:
         self._environment |= {"code_changes": changes} if changes else {}
 
     def record_modified(self, names: Sequence[str]) -> None:
-        """Record in ``environment.json`` the ``names`` of user objects, such as counters, that training mutated."""
+        """Record in ``environment.json`` which variables of the user's code, such as globals, training has mutated."""
         known = self._environment.get("modified_by_run", [])
         if added := [name for name in names if name not in known]:
             self.check_not_moved()
@@ -167,14 +167,14 @@ class Recorder:
 
     @property
     def arithmetic(self) -> dict[str, Any]:
-        """The run's record of the machine properties that affect floating-point rounding, and of changes to them."""
+        """The machine properties that affect rounding, such as the CPU model, and how they changed on each resume."""
         return {key: self._environment[key] for key in ("arithmetic", "arithmetic_changes") if key in self._environment}
 
     @property
     def revisions(self) -> dict[str, Any]:
-        """The version numbers of the run folder's format and of simdist's numerics, by name.
+        """The versions of the run's file format and of simdist's numerical behavior, by name.
 
-        If the run was resumed under other numerics, ``numerics_changes`` lists the step and new version of each switch.
+        If the run resumed under a release that computes different values, the key ``numerics_changes`` says when.
         """
         keys = ("format_version", "numerics_revision", "numerics_changes")
         return {key: self._environment[key] for key in keys if key in self._environment}

@@ -117,7 +117,7 @@ class LockstepRecord:
         session.restore_rows(rows, recorded.diagnostics)
 
     def finish(self) -> dict[str, Any]:
-        """Return extra ``summary.json`` entries (mean bytes per step, mesh history); empty unless the mesh changed."""
+        """Return extra ``summary.json`` entries if the run resumed on another device mesh, else an empty dict."""
         rows = self.session.recorder.steps
         if not (self.program.mesh_changes and rows):
             return {}

@@ -1,10 +1,10 @@
-"""Durations of fully pipelined (*streamed*) collectives, whose connections all carry equal data concurrently.
+"""Durations of fully pipelined (*streamed*) collectives, such as NCCL's ring all-reduce.
 
-The busiest link, which has the least bandwidth per message, determines the transfer time. The rest of the duration,
-mostly latency, is modeled as a *tail* after the last byte has left.
+All connections (sender-receiver pairs) carry equal data at once. Connections that cross the same physical link share
+its bandwidth. The link with the smallest share determines the transfer time. The rest of the duration, mostly latency,
+is modeled as a *tail* after the last byte has left.
 
-Simulating every message with max-min fair bandwidth sharing gives the same transfer time: the messages on the busiest
-link get the lowest rate and keep it until they finish, so they finish last.
+This formula matches a max-min fair simulation, because connections on that link keep the lowest rate and finish last.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, ro
 
 
 class StreamLoads:
-    """Seconds per byte of a collective in which all connected rank pairs stream data at once, as in NCCL's ring.
+    """Timing model of a pipelined collective, in which all ranks send to their neighbors at once, as in NCCL's ring.
 
-    ``alone[g]`` is the seconds for all pairs of process group g to send one byte each if no other group is active, and
-    ``together[g]`` if all groups are. ``links[g]`` holds the sorted indices of the network links that the group uses.
+    Process group g needs ``alone[g]`` seconds to send one byte to each neighbor on an idle network. It needs
+    ``together[g]`` seconds while all groups send. ``links[g]`` holds the sorted indices of the group's network links.
     """
 
     def __init__(self, network: Network, groups: Index, edges: Edges) -> None:
@@ -87,7 +87,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return the collective's seconds per byte at the bandwidths of ``network``, whose routes must be unchanged."""
+        """Return this timing model for ``network``, which may differ from the original network only in bandwidths."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -102,21 +102,21 @@ class StreamLoads:
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
-        """Process groups classified by equal timing, as (each class's first group index, each group's class index)."""
+        """Deduplicate process groups with equal collective durations; returns ``np.unique``'s (index, inverse)."""
         rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
         _, first, kind = np.unique(assign_colors([*map(bytes, rows)]), return_index=True, return_inverse=True)
         return first, kind
 
     def concurrent_seconds(self, stream: Stream) -> Floats:
-        """Return the seconds of the pipelined collective ``stream`` per process group, if all groups start together."""
+        """Return the collective's duration in each process group if all groups send the traffic ``stream`` at once."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
     def tails(self, stream: Stream) -> list[Route]:
-        """Return the latency and minimum duration of the pipelined collective ``stream``, as a Route per process group.
+        """Return each process group's final latency and minimum send time for the collective described by ``stream``.
 
-        The ``Route`` only passes these two times to the network simulator. Its ``latency`` is the seconds from the last
-        byte leaving to the collective's end. Its ``window`` sets a minimum send time: the duration on an idle network
-        minus that latency. Sending takes this minimum or the time that busy links need, whichever is longer.
+        Each pair is wrapped in a ``Route`` without links, because the network simulator takes that type. ``latency`` is
+        the time from the last byte leaving to the collective's end. ``window`` encodes the minimum send time, which is
+        the duration on an idle network minus ``latency``. Busy links can make sending take longer.
         """
         first, kind = self._group_classes
         times = zip(self._tails(stream)[first].tolist(), self.seconds(stream)[first].tolist(), strict=True)
@@ -164,10 +164,10 @@ class StreamLoadCache:
         self._cache: dict[tuple[Edges, bytes], StreamLoads] = network.route_results.setdefault(StreamLoads, {})
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
-        """Return how long each process group takes to send one byte over each of its connections at the same time.
+        """Return the cached timing model of a pipelined collective, such as a ring all-reduce.
 
-        ``groups`` holds the global ranks of each group; shape [groups, ranks]. ``edges`` lists the connections as
-        (sender, receiver) pairs of group ranks.
+        Each row of ``groups`` holds the global ranks of one process group. ``edges`` lists the (sender, receiver) pairs
+        as indices into a row.
         """
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()

@@ -39,10 +39,10 @@ class ComputeModel:
         launch_seconds: minimum time per kernel.
         codecs: measured encoding and decoding times that replace the roofline estimate.
         contention: seconds that forward and backward lose per second of a collective that overlaps with them.
-        links: the device's full link bandwidth in bytes per second. A collective that reaches only half of it causes
-            half the ``contention``. None applies the full ``contention`` at any rate.
+        links: the device's full link bandwidth in bytes per second. ``contention`` is scaled by the fraction of this
+            bandwidth that a collective uses. None disables the scaling.
         batch_share: the worker's batch size relative to the configured one; scales its forward and backward time.
-        by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
+        by_worker: one ``ComputeModel`` per worker if devices or batch sizes differ; otherwise empty.
         operators: per-operator time model of forward and backward; None uses the ``training`` entry of ``rates``.
         pass_scale: factor on the estimated time of the forward and backward passes.
         host_bytes_per_second: the rate of copies between the device and its host.
@@ -66,7 +66,7 @@ class ComputeModel:
     host_bytes_per_second: float = math.inf
 
     def get_worker_model(self, worker: int) -> ComputeModel:
-        """Return the model that times a worker's operations, before its slowdown factor."""
+        """Return the ``ComputeModel`` for ``worker``'s device. The caller must still apply any straggler slowdown."""
         return self.by_worker[worker] if self.by_worker else self
 
     @property
@@ -101,8 +101,8 @@ class ComputeModel:
     def step_seconds(self, step: StepOps) -> dict[tuple[int, int], float]:
         """Return the seconds of each compute operation of a training step on a worker with relative speed 1.
 
-        Keys are (i, j) for the operation ``step[i][j]``. A measured time is divided among the operations that it
-        covers, in proportion to their roofline times (equally if those are all zero).
+        Key (i, j) is operation j of the step's i-th set of concurrent operations. A time measured in ``self.profile``
+        may cover several operations. They share that time in proportion to their roofline times (equally if all zero).
 
         Raises:
             InputError: if the measured times name an FSDP unit that is not in the step.
@@ -134,11 +134,10 @@ class ComputeModel:
         return seconds
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
-        """Check that ``step`` has the same forward and backward work as earlier steps, whose operations are ``known``.
+        """Raise InputError if measured times (``compute.profile``) are used but forward or backward work varies.
 
-        Measured times (``compute.profile``) describe one fixed step. If they are used, a difference in FLOPs or memory
-        traffic raises InputError. Only the totals per pass and FSDP unit are compared, because the passes of a user's
-        training script are split wherever it communicates. Returns the value to pass as ``known`` in the next call.
+        A profile describes one fixed step. For ``known``, pass the previous call's result, or ``()`` at first. Only the
+        total FLOPs and memory traffic per pass and FSDP unit are compared, because a pass may be logged in pieces.
         """
         passes = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
         if self.profile is not None and passes and known and _sum_work(passes) != _sum_work(known):

@@ -40,16 +40,15 @@ class GraphTask:
         ops: the operations to run, usually one. Collectives with equal (axis, op, root) can be fused into one task:
             their payloads add up and latency is paid once (as in NCCL group calls and DDP buckets). Compressed
             collectives that run concurrently also share one task for encoding and one for decoding.
-        places: (i, j) for each operation: it is the j-th in the step's i-th set of concurrent operations. Empty for
-            encoding and decoding. If an operation is split over several tasks, all have the same (i, j), and each has
-            its own part in ``ops``.
+        places: the position (i, j) of each operation in the recorded step, as in ``step[i][j]``. Empty for encoding and
+            decoding. If an operation is split over several tasks, its parts share one position.
         stream: name of the stream; tasks on one stream run sequentially, in graph order.
         after: indices of the same worker's tasks that must end first.
         share: for a split compute operation, this task's fraction of its duration.
-        first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
+        first: whether this is the step's first all-reduce (or all-gather, ...) on its mesh axis; adds TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
         coded: the collectives that this task encodes or decodes. Set only if payload sizes differ by process group.
-        collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
+        collective: ``ops[0]`` if the task runs collectives, otherwise None.
         is_diagnostic: whether the collective only gathers diagnostics; it synchronizes at no cost in bytes or time.
         payload_bytes: total payload of the task's collectives.
         is_unequal: whether sizes differ between process groups. ``ops`` then holds the largest sizes.
@@ -105,7 +104,7 @@ class GraphTask:
 
     @property
     def row(self) -> str:
-        """The stream's name for display, without the task number that makes a single-task stream unique."""
+        """The stream's display name in a timeline, such as ``"optimizer"`` for the stream ``"optimizer #12"``."""
         return self.stream.partition(_INDEX_SEPARATOR)[0]
 
 
@@ -129,7 +128,7 @@ class StepGraph:
 
     @cached_property
     def computes(self) -> npt.NDArray[np.bool_]:
-        """A boolean mask over the step's tasks, true for those that compute; shape [tasks]."""
+        """A boolean mask over the graph's nodes (``self.tasks``), true for compute kernels rather than collectives."""
         return np.array([task.computes for task in self.tasks], dtype=bool)
 
     @cached_property
@@ -162,7 +161,7 @@ class GraphBuilder:
         self._kinds: set[tuple[str, str]] = set()
 
     def items(self, wave: int) -> list[StepItem]:
-        """Return the training step's ``wave``-th group of concurrent operations, each with its position in the step."""
+        """Return a ``((wave, j), op)`` item for each operation ``op = self.step[wave][j]`` of the training step."""
         return [StepItem((wave, item), op) for item, op in enumerate(self.step[wave])]
 
     def add(
@@ -174,8 +173,8 @@ class GraphBuilder:
     ) -> tuple[int, ...]:
         """Add tasks that run operations concurrently; return the indices of the tasks that later work must wait for.
 
-        ``waves`` selects the operations: it has indices into ``self.step``, a list of groups of operations. They start
-        after the tasks ``after``. Collectives run on the stream ``stream(op)``, computations on ``compute``.
+        The operations in ``self.step[i]``, for all i in ``waves``, are issued together once the tasks ``after`` end.
+        Collectives run on the stream ``stream(op)``. Computations run on the stream ``compute``.
         """
         return self.add_items([item for wave in waves for item in self.items(wave)], after, stream, compute)
 
@@ -191,9 +190,8 @@ class GraphBuilder:
         Args:
             after: indices of the tasks that all of the operations depend on.
             stream: returns the stream name for a collective.
-            compute: selects where computations run. ``COMPUTE`` queues them on the main stream. Any other name gives
-                each its own stream, displayed under that name, and lets the added tasks overlap with forward and
-                backward.
+            compute: the stream name for computations. ``COMPUTE`` is the main stream. With any other name, each
+                computation gets its own side stream. The added tasks can then overlap with forward and backward.
         """
         all_ops = [item.op for item in items]
         encodes = tuple(op.encode for op in all_ops if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
@@ -271,10 +269,10 @@ def private_stream(row: str, number: int) -> str:
 
 
 def parallel_stream(op: CollectiveOp) -> str:
-    """Return a stream name that lets a collective run in parallel with the others that are issued together."""
+    """Return the stream name for ``op``. Collectives that differ in type, mesh axis or root get parallel streams."""
     return f"{op.op} on {op.axis} from {op.root}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
 
 
 def communicator_stream(op: CollectiveOp) -> str:
-    """Return the stream name of a mesh axis's communicator, whose collectives run sequentially, as in NCCL."""
+    """Return the stream name for ``op``. Collectives on one mesh axis share a stream and run in order, as in NCCL."""
     return f"{op.axis}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
