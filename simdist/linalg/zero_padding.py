@@ -20,10 +20,10 @@ _FILLED = "_simdist_filled_entries"
 
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
-    """Zero-pad ``x`` to length ``count`` along ``dim``. Large padding on the CPU occupies no memory.
+    """Zero-pad ``x`` to length ``count`` along ``dim``.
 
-    The result may be tagged as having zero padding, and :func:`skip_padding` trusts that tag. To modify the result,
-    pass an in-place function to :func:`skip_padding`; a direct write could leave the tag stale.
+    Large CPU padding stays in unwritten ``mmap`` pages, which occupy no memory. An attribute then marks the padding as
+    zero. A direct write could leave that mark stale, so run in-place operations through :func:`skip_padding`.
     """
     shape = list(x.shape)
     filled = x.shape[dim]
@@ -52,11 +52,11 @@ def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
 def skip_padding(
     function: Callable[..., Tensor], filled: int, padded: Sequence[Tensor], *others: Tensor | float
 ) -> Tensor:
-    """Return ``function(*padded, *others)`` for batches of ``filled`` matrices plus zero padding, skipping the padding.
+    """Return ``function(*padded, *others)`` without spending computation on matrices that are only padding.
 
-    ``function`` maps batches ``[..., matrices, rows, columns]`` to one such batch, treating each matrix independently.
-    It must return zeros where all of ``padded`` are zero, and may overwrite and return its first argument. If the
-    padding is not zero, the whole batch is computed.
+    Each tensor in ``padded`` is ``[..., matrices, rows, columns]``, with padding from matrix index ``filled`` on. The
+    padding is skipped only if it is still zero. ``function`` must treat each matrix independently, and return zeros
+    where every tensor in ``padded`` has a zero matrix. ``function`` may overwrite and return its first argument.
     """
     operands = (*padded, *others)
     count = padded[0].shape[-3]

@@ -85,8 +85,8 @@ def handle_signals() -> Iterator[None]:
 def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator[None]:
     """Context manager that postpones the first Ctrl-C, SIGTERM or SIGHUP, so that a run can finish its step and save.
 
-    The signal calls ``notify`` with its name instead of raising. Use it within :func:`handle_signals`, which raises
-    KeyboardInterrupt on exit.
+    The signal handler calls ``notify(signal_name)`` instead of raising. Nest this block in :func:`handle_signals`,
+    which raises KeyboardInterrupt on exit if a signal has arrived.
     """
     with _set_deferral(notify):
         yield
@@ -94,7 +94,7 @@ def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator
 
 @contextmanager
 def allow_signals() -> Iterator[None]:
-    """Context manager in which Ctrl-C, SIGTERM or SIGHUP raises KeyboardInterrupt at once, even if it was deferred."""
+    """Context manager that suspends :func:`defer_signals`. A pending Ctrl-C, SIGTERM or SIGHUP raises on entry."""
     with _set_deferral(None):
         raise_if_interrupted()
         yield
@@ -135,8 +135,8 @@ def discard_signal(number: int, frame: FrameType | None) -> None:
 def exit_immediately(status: int) -> NoReturn:
     """Flush the standard streams and exit immediately with ``status``; other files must already be closed.
 
-    Normal interpreter shutdown is skipped because Ray's threads can crash it. It would also report an interrupted
-    command as killed if the interrupt occurred inside ``exec`` of a string, which dataclasses use.
+    This skips interpreter shutdown, which Ray's threads can crash. Shutdown would also replace ``status`` with "killed
+    by SIGINT" after a Ctrl-C inside ``exec(string)``. Dataclasses make such ``exec`` calls.
     """
     for output in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):

@@ -27,8 +27,8 @@ RELATIVE_TOLERANCE = 1e-13
 class FlowIncidence:
     """A sparse flow-to-link incidence matrix, stored as one (flow, link) pair per link on each route.
 
-    ``flows`` is the number of flows (network transfers), and ``used`` has the indices of the links that any crosses.
-    Pair i says that the flow ``flow_of[i]`` crosses the link ``used[link_of[i]]``.
+    ``flows`` is the number of flows (network transfers). ``used`` has the indices of the links that carry a flow. Pair
+    i says that the flow ``flow_of[i]`` crosses the link ``used[link_of[i]]``.
     """
 
     flows: int
@@ -47,11 +47,11 @@ class FlowIncidence:
         return cls(len(routes), used, np.repeat(np.arange(len(routes)), lengths), index_of[crossed])
 
     def rates(self, capacities: Floats) -> Floats:
-        """Return each flow's max-min fair bit/s given each link's capacity in bit/s; infinity if it crosses no link.
+        """Return each flow's max-min fair rate for the link ``capacities``, in bit/s. A flow without links gets inf.
 
-        Each iteration saturates all bottleneck links at once: those whose equal share of the remaining capacity is the
-        smallest on the route of every flow that crosses them. That share is those flows' final rate, even if lower
-        rates elsewhere are still undecided (bottleneck structure: Ros-Giralt et al., POMACS 3(3), 2019).
+        Each link offers its flows equal shares of its remaining capacity. A link is a bottleneck if none of its flows
+        has a lower offer elsewhere. A bottleneck's shares are final, so each iteration saturates all bottlenecks at
+        once (bottleneck structure: Ros-Giralt et al., POMACS 3(3), 2019).
         """
         rates = np.full(self.flows, np.inf)
         flow_of, link_of = self.flow_of, self.link_of

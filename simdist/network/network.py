@@ -29,8 +29,8 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
-    A route holds the links between two hosts, and also the latency and TCP window of their connection. ``layout`` is
-    the cache key for what selects the links, such as the topology, and ``limits`` is the key for the rest.
+    Networks share this object if two cache keys match. ``layout`` covers the topology and the routing policy.
+    ``limits`` covers the message overhead, the TCP windows, the workers' hosts and the intra-host links.
     """
 
     layout: object
@@ -47,8 +47,8 @@ _recent_routings = deque[_Routing](maxlen=16)
 class IntraHostLinks:
     """The simulated links between workers on the same machine (such as NVLink), for all hosts with several workers.
 
-    ``hosts`` names each worker's host. ``settings`` gives the bandwidths and latency, and so whether a host has
-    per-worker links, one shared link, both or neither. The links get network-wide indices starting at ``first``.
+    ``hosts`` names each worker's host. A host has per-worker links if ``settings.host_bandwidth_per_worker`` is set,
+    and a shared link if ``settings.host_bandwidth_shared`` is set. Network-wide link indices start at ``first``.
 
     Attributes:
         links: link names: ``"worker3->host0 inside"``, ``"host0 inside->worker3"`` or ``"host0 inside"`` (shared).
@@ -108,11 +108,11 @@ class AccessPoints(NamedTuple):
 class Network:
     """The link capacities and worker-to-worker routes of a network graph.
 
-    Each capacity represents one direction of a link, both directions of a half-duplex link, or an intra-host link
-    (:class:`simdist.network.network.IntraHostLinks`). Intra-host transfers use no link unless a limit is configured.
+    A link is one directed edge, or both directions of a half-duplex edge. Workers on the same host (graph node) are
+    joined by :class:`~simdist.network.network.IntraHostLinks` only if an intra-host bandwidth is configured.
 
     Attributes:
-        links: name of each capacity: the edge's ``name`` attribute, or else ``"host0->switch"`` (``"a<->b"`` if
+        links: name of each link: the edge's ``name`` attribute, or else ``"host0->switch"`` (``"a<->b"`` if
             half-duplex). See :class:`~simdist.network.network.IntraHostLinks` for intra-host names.
         link_of: maps each directed edge of the graph to its index in ``links``.
         capacities: nominal payload bandwidth of each link in bit/s.
@@ -120,18 +120,18 @@ class Network:
         sharing: the max-min fair allocator for these capacities.
         hosts: host of each worker.
         islands: island index of each worker; an island is a set of nearby workers.
-        servers: server of each worker: its host, or the machine that contains its host.
+        servers: physical machine of each worker. One machine may contain several hosts.
         cards: index of the NIC that each worker uses on its server.
-        long_distance_mask: marks long-distance links between switches, whose speed hosts cannot infer from their NICs.
+        long_distance_mask: marks long-distance links between switches. A host's NIC does not reveal their bandwidth.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
         parallel_connections: connections over which each transfer is spread.
         route_results: a cache for results that follow from the routes, shared by networks that differ only in rates.
 
     Args:
         graph: directed edges with ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex``, which
-            overrides the duplex mode in ``links``.
+            overrides the argument ``links.duplex``.
         hosts: graph node of each worker; workers may share a node.
-        links: settings for all links (default: full duplex, no headers, constant bandwidth).
+        links: link settings, not the names in ``self.links`` (default: full duplex, no headers, constant bandwidth).
         routing: ``shortest`` or ``ecmp`` (see :mod:`simdist.network.routing`).
         ecmp_seed: seed of the hash that assigns host pairs to paths.
         islands: island index of each worker (default: a single island).
@@ -247,10 +247,7 @@ class Network:
 
 
 def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats, dict[tuple[str, str], int]]:
-    """Return each link's name, each link's bandwidth in bit/s, and a map from directed edge to link index.
-
-    ``duplex`` (``full`` or ``half``) is the edges' default mode. Both directions of a half-duplex edge are one link.
-    """
+    """Return each link's name, each link's bandwidth in bit/s, and a map from directed edge to link index."""
     names: list[str] = []
     bandwidths: list[float] = []
     link_of: dict[tuple[str, str], int] = {}

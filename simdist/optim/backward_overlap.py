@@ -1,9 +1,9 @@
 """Optimizer updates that start during the backward pass, to overlap their communication with it.
 
-A hook counts how often each parameter's gradient is accumulated. A bucket of parameters starts its update, on its own
-process groups, once its counts reach those of the previous step and the preceding bucket has started. Weights and state
-are written only in ``optimizer.step()``, which discards and recomputes the update if a gradient, weight or
-hyperparameter has changed on any rank in the meantime, for example by clipping.
+A gradient is ready once it has been accumulated as often as in the previous step. Buckets of parameters start in order,
+as their gradients become ready. Each bucket has its own process groups. Only ``optimizer.step()`` writes weights and
+state. That call recomputes the updates if a gradient, weight or hyperparameter has changed on any rank in the meantime,
+for example by clipping.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _COPIES: weakref.WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] =
 
 
 class StepSource(Protocol):
-    """The methods that an optimizer needs so that gradient hooks can start its step during the backward pass."""
+    """The interface that an optimizer must implement to let gradient hooks start updates during backward."""
 
     def _prepare_step(
         self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
@@ -83,10 +83,10 @@ class BackwardOverlap:
         self._device = torch.device("cpu")
 
     def expect(self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None) -> None:
-        """Register gradient hooks to start the next optimizer step during backward, assuming it repeats the last one.
+        """Register gradient hooks that start the next optimizer step during backward.
 
-        ``stacks`` are the batches of same-shaped parameters that the last step updated, and ``used`` the parameters
-        that had a gradient. ``encoding`` compresses what the next step sends.
+        The hooks expect the same parameters as in the last step. ``stacks`` holds these parameters, batched by shape.
+        ``used`` lists the parameters that had a gradient. ``encoding`` compresses what the next step sends.
         """
         self._expected = self._arrivals
         self._arrivals = Counter()
@@ -106,19 +106,20 @@ class BackwardOverlap:
         self.encoding = encoding
 
     def catch_up(self) -> None:
-        """Start the optimizer update of each parameter bucket, except the last, that no gradient hook has started.
+        """Start the parameter buckets' optimizer updates that this rank's gradient hooks did not start.
 
-        Other ranks may have started these updates during backward, and all ranks must issue the same collectives.
+        Other ranks may have started these updates during backward, and all ranks must issue the same collectives. The
+        last bucket is left to :meth:`finish`, because no rank starts that bucket during backward.
         """
         while len(self._started) < len(self._stacks) - 1:
             self._start_early()
         wait_for_issuing()
 
     def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
-        """Complete and apply the optimizer step that began during backward; return False if it must be recomputed.
+        """Complete the optimizer step that began during backward, and return whether the step was applied.
 
-        ``stacks`` holds the parameters to update, batched by shape. ``grads`` maps each parameter to this rank's
-        gradient shard, zero-padded to the same length on all ranks. The result is also False if no step had begun.
+        On False, the caller must run the step: either no step had begun, or its inputs have changed, as by clipping.
+        ``stacks`` holds the parameters, batched by shape. ``grads`` has this rank's zero-padded gradient shards.
         """
         if not self._started:
             self._stacks = []
@@ -154,8 +155,7 @@ class BackwardOverlap:
     def _detect_changes(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> Tensor:
         """Check whether gradients, weights, state or settings have changed since the update began during backward.
 
-        ``stacks`` (batches of parameters) and ``grads`` are the inputs as ``step()`` sees them. The result is a
-        one-element tensor, 1 if changed and else 0, which avoids a GPU sync.
+        The result is a one-element tensor, 1 if changed and else 0, which avoids a GPU sync.
         """
         source = self._source()
         assert source is not None
@@ -214,10 +214,10 @@ class BackwardOverlap:
 
 
 def _summarize(program: StepProgram, grads: Mapping[Tensor, Tensor], params: Iterable[Tensor]) -> Tensor:
-    """Return checksums of the gradients of ``params``, and of the weights that the optimizer step ``program`` reads.
+    """Return checksums that reveal changes to the gradients of ``params``, or to the weights that ``program`` reads.
 
-    They reveal changes between backward and ``step()``. The 1-D result has two per tensor: the integer sum of its bits
-    detects the smallest change, and the sum of its values detects sign flips, which can cancel out in the former.
+    Each tensor gets two checksums. Summing the elements' bit patterns as integers detects the smallest change. Sign
+    flips can cancel out in that sum, so the second checksum is the floating-point sum.
     """
     weights = [to_local(x) for one in program.updates if not one.is_in_place for x in one.stack.params.values()]
     sums = []
@@ -266,7 +266,10 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
 
 
 def _align_group_counts(groups: AxisGroups, device: torch.device) -> None:
-    """Create dummy process groups until all ranks have equally many, as PyTorch names a new group by that count."""
+    """Give all ranks the same number of process groups, by creating dummy groups.
+
+    PyTorch derives a new group's name from the number of existing groups. The ranks must agree on that name.
+    """
     own = len(dist.distributed_c10d._world.pg_names)
     largest = torch.tensor(own, device=device)
     for group in groups.values():

@@ -1,7 +1,7 @@
-"""Division of a script's parameters into buckets, in the order in which the backward pass completes their gradients.
+"""Division of parameters into buckets, so that optimizer updates can overlap with the backward pass.
 
-The order of the backward pass is unknown, so each parameter group is divided evenly, starting from its last parameter.
-A parameter in the wrong bucket only delays that bucket.
+Gradients are assumed to become ready in reverse parameter order, since the true order is unknown. A wrong guess only
+delays the start of a bucket's update.
 """
 
 from __future__ import annotations

@@ -67,13 +67,14 @@ def select_entries(
     origin: Origin | None,
     exported: ExportedTensors | None,
 ) -> Entries:
-    """Return this rank's part of a checkpoint's per-parameter optimizer state, ``saved``; raise InputError if absent.
+    """Return this rank's part of the checkpointed optimizer state ``saved``. Raise InputError if that part is missing.
 
     Args:
         targets: The optimizer's parameters, in batches of equal shape.
         encoding: The optimizer's gradient compression, if any, whose state is selected too.
         origin: The mesh sizes and the rank that wrote ``saved``, if the checkpoint records them.
-        exported: The tensors of the last ``state_dict()``, to detect those that the loader did not overwrite.
+        exported: The tensors of the last ``state_dict()``. ``torch.distributed.checkpoint`` loads into these tensors in
+            place, so an unchanged tensor reveals a gap in the checkpoint.
     """
     own = Origin.from_stacks([target.stack for target in targets])
     selected = {param: strip_encoding_state(entry) for param, entry in saved.items()}
@@ -113,10 +114,7 @@ def select_entries(
 
 
 def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> None:
-    """Raise InputError if loaded optimizer state has a nonzero step count but lacks the buffers that step 1 creates.
-
-    ``entry`` is the state of the parameter ``name``, one of the same-shaped parameters in ``stack``.
-    """
+    """Raise InputError if a parameter's loaded state has a nonzero step count but lacks buffers that step 1 creates."""
     fields = describe_fields(stack)
     counts = [entry.get(field.key) for field in fields if field.kind == "scalar"]
     for field in fields:
@@ -131,10 +129,11 @@ def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> Non
 def _select_rule_state(
     stack: ParamStack, name: str, entry: Mapping[str, Any], origin: Origin, own: Origin
 ) -> dict[str, Any]:
-    """Return this rank's part of ``entry``, the saved optimizer state of the parameter ``name`` in ``stack``.
+    """Return this rank's part of ``entry``, the saved optimizer state of the parameter ``name``.
 
-    ``origin`` and ``own`` are the mesh sizes at save time and now. Per-replica buffers, as for error feedback, are
-    averaged if the number of replicas has changed, or if the replicas now share one buffer.
+    ``stack`` is the parameter's batch of same-shaped parameters. ``origin`` and ``own`` are the mesh sizes at save time
+    and now. Per-replica buffers, as for error feedback, are averaged if the number of replicas has changed. The buffers
+    are also averaged if the optimizer now receives all-reduced gradients.
     """
     fields = describe_fields(stack)
     foreign = select_rank_keys(entry).keys() - {field.key for field in fields}

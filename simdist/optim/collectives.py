@@ -1,4 +1,4 @@
-"""Execution, with ``torch.distributed``, of the collectives that an optimizer's coroutine awaits."""
+"""Runs simdist's optimizer steps on ``torch.distributed``. The steps are coroutines that await collectives."""
 
 from __future__ import annotations
 
@@ -61,10 +61,11 @@ class ProgramRun(Generic[T]):
         self._result: T | None = None
 
     def advance(self, exchanges: int | None) -> None:
-        """Run the coroutine until it has issued ``exchanges`` rounds of collectives between replicas in total.
+        """Resume the wrapped coroutine, such as an optimizer step, until ``self.exchanges`` reaches ``exchanges``.
 
-        The last round is left in flight, so that the caller can compute meanwhile. With None, the coroutine runs to its
-        end. Raises ProgramError if it requests an unsupported operation, or a mesh axis without a process group.
+        An exchange is one round of concurrent collectives between replicas. The last round stays in flight, so that the
+        caller can compute meanwhile. Pass None to run to the end. Raises ProgramError for an unsupported operation, or
+        for a mesh axis without a process group.
         """
         try:
             while self._wait is not None and self.exchanges != exchanges:
@@ -93,20 +94,14 @@ class ProgramRun(Generic[T]):
 
 
 def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
-    """Run the coroutine ``program``, executing the collectives that it awaits on ``groups``, and return its result.
-
-    An optimizer's low-rank factors, as in Dion, are sent in ``factor_dtype``, or in their own dtype if it is None.
-    """
+    """Run the coroutine ``program``, executing the collectives that it awaits on ``groups``, and return its result."""
     return ProgramRun(program, groups, factor_dtype).finish()
 
 
 def _start_wave(
     wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
 ) -> Callable[[], tuple[Tensor | None, ...]]:
-    """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order.
-
-    Low-rank factors are sent in ``factor_dtype``, if given. With ``fuses``, compatible collectives are merged into one.
-    """
+    """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
         if not isinstance(request, Compute):  # compute requests only matter to the simulated clock
@@ -154,7 +149,7 @@ class _Message(NamedTuple):
         return self.sent.nbytes * copies * (size - 1) / size
 
     def finish(self, received: Tensor) -> Tensor:
-        """Return the collective's result from its output buffer ``received``: cast, then concatenated or averaged."""
+        """Convert the output buffer ``received`` to the result that ``self.request`` asks for, in the input dtype."""
         request = self.request
         if isinstance(request, Reduce) and self.is_gathered:
             received = received[0] + received[1]
@@ -180,7 +175,7 @@ def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtyp
 
 
 def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], list[Tensor]]:
-    """Concatenate ``messages`` and start one async collective; return a function that waits for each one's output."""
+    """Send ``messages`` in one async collective. Return a function that waits and returns one output per message."""
     first = messages[0]
     parts = [message.sent for message in messages]
     payload = first.sent

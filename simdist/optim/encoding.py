@@ -57,10 +57,7 @@ class Target(NamedTuple):
 
     @classmethod
     def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
-        """Describe a batch of parameters for an optimizer step, given the ``role`` and ``lr`` of its parameter group.
-
-        The role ``"stacked"`` (several matrices in one parameter, such as experts) is stored as ``"matrix"``.
-        """
+        """Bundle same-shaped parameters with their group's ``lr`` and ``role`` (matrix, head, ...) for one step."""
         return cls(stack, "matrix" if role == "stacked" else role, lr)
 
 
@@ -68,12 +65,12 @@ class Encoding:
     """Compresses what an optimizer sends, with stateless codecs (quantizers) and a stateful gradient compressor.
 
     ``wire`` maps kinds of message to codecs, like ``{"grads": "bf16"}``, and ``compression`` is the compressor. Raises
-    InputError if either is invalid. Compressing gradients also raises it if a distributed optimizer was created without
-    ``replicas=``, because the optimizer then does not send them.
+    InputError if either is invalid. Only an optimizer with a data-parallel process group sends gradients. On several
+    ranks, compressing gradients without such a group is therefore an InputError too.
 
-    The attribute ``purpose`` labels the compressor's collectives, as in ``grad_reduce``. Stochastic codecs are seeded
-    by that label, ``seed`` and the step number. ``interval`` is the number of training steps per optimizer step: more
-    than one for an outer optimizer, as in DiLoCo.
+    The attribute ``purpose`` is a label for the compressor's collectives. Stochastic codecs are seeded by that label,
+    ``seed`` and the step number. ``interval`` is the number of training steps per optimizer step: more than one for an
+    outer optimizer, as in DiLoCo.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -115,7 +112,7 @@ class Encoding:
         return self._method is not None and self._method.whole
 
     def create_state(self, target: Target) -> Entries:
-        """Return ``{parameter: initial step counter and gradient compressor state}`` for ``target``'s parameters."""
+        """Return the initial step counter and gradient compressor state of each parameter in the batch ``target``."""
         entries: Entries = {param: {_STEP_KEY: torch.tensor(0)} for param in target.stack.params.values()}
         for param, method, link in self._iter_compressed([target]):
             initial = _initialize(param, method, link)
@@ -125,7 +122,7 @@ class Encoding:
         return entries
 
     def begin_step(self, state: State) -> Encoding:
-        """Return a copy of ``self`` for the next step. ``state`` is ``optimizer.state``, with the compressor state."""
+        """Return a copy of this compression handler with the next step's number, bound to the optimizer's ``state``."""
         following = copy(self)
         following.step = read_step(state) + self.interval
         following._entries = state
@@ -169,9 +166,9 @@ class Encoding:
         return await intercept(program, replace_request, lambda offer: offer)
 
     def list_batches(self, targets: Sequence[Target], grads: Mapping[Tensor, Tensor]) -> list[Batch]:
-        """Group the parameters that have a gradient in ``grads`` by the compressor that applies to them, if any.
+        """Group the parameters in ``targets`` by gradient compressor. Omit parameters without compressor or gradient.
 
-        ``targets`` holds the parameters. Returns one list of ``(parameter, compressor, context)`` per compressor.
+        Each group is a list of tuples: (parameter, compressor, metadata such as the name and shape).
         """
         batches: dict[int, Batch] = {}
         for param, method, link in self._iter_compressed(targets):
@@ -182,7 +179,7 @@ class Encoding:
     async def compress(self, batch: Batch, grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
         """Average gradients over the replicas with a compressor, and return ``{parameter: mean gradient shard}``.
 
-        ``batch`` lists one compressor's ``(parameter, compressor, context)``. ``grads`` has this rank's shards.
+        ``batch`` has one (parameter, compressor, parameter metadata) tuple per gradient, all with the same compressor.
         """
         method = batch[0][1]
         named = {link.name: grads[param] for param, _, link in batch}
@@ -224,8 +221,9 @@ class Encoding:
     def select_state(self, targets: Sequence[Target], saved: Entries, is_own: bool) -> Entries:
         """Return this rank's gradient compressor state for the parameters in ``targets``, from checkpoint ``saved``.
 
-        ``is_own`` is False if another rank or mesh is known to have saved it. A compressor without saved state starts
-        afresh. Raises InputError if the state is of another kind of compressor, or a needed rank's state is missing.
+        A compressor starts afresh if no rank's state was saved. ``is_own`` says that this rank presumably wrote the
+        checkpoint; an empty state then counts as not saved. Raises InputError if the state is of another kind of
+        compressor, or covers only other ranks. Loading on a different mesh requires the states of all saving ranks.
         """
         step = read_step(saved)
         selected: Entries = {param: {_STEP_KEY: torch.tensor(step)} for param in saved}
@@ -263,8 +261,8 @@ def _select_rank(
 ) -> Any:
     """Return this rank's gradient compressor state for one parameter, resharded if it was saved on another mesh.
 
-    ``found`` has the saved states by per-rank key, and ``initial`` is a fresh state of the compressor ``method``.
-    ``link`` describes the parameter and the current mesh, and ``note`` is called with warnings about the resharding.
+    The dict ``found`` maps keys like ``compression@replica0of2@shard1of4`` to saved states. ``initial`` is a fresh
+    state of the compressor ``method``. ``link`` describes the parameter and the mesh. ``note`` receives warnings.
     """
     mesh = link.worker.mesh
     own = MeshShape(mesh.replicas.size, mesh.shards.size)

@@ -28,10 +28,10 @@ class Clipping(NamedTuple):
 
 
 async def compute_norm(stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor], of_mean: bool) -> Tensor:
-    """Return the L2 norm of this replica's whole gradient, given this rank's shards of it, in at least float32.
+    """Return the L2 norm of the whole gradient of the parameters in ``stacks``, in at least float32.
 
-    ``stacks`` holds the parameters. Optimizers such as Orth-Dion keep each replica's gradient unaveraged; with
-    ``of_mean``, the norm uses the mean of such gradients over the replicas.
+    ``grads`` has this rank's shards. Algorithms such as Orth-Dion leave their matrices' gradients unaveraged. With
+    ``of_mean``, these gradients are first averaged over the replicas. All other gradients are used as given.
     """
     by_axis: dict[str | None, list[Tensor]] = defaultdict(list)
     for stack in stacks:

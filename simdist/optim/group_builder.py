@@ -1,4 +1,4 @@
-"""Construction of ``param_groups`` that each hold one kind of parameter (matrix, embedding, ...), with names."""
+"""Construction of ``param_groups``. Each group holds named parameters of one kind (matrix, embedding, ...)."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from simdist.program import MeshShape
 
 
 class GroupBuilder:
-    """Builds an optimizer's ``param_groups``, one per kind: matrix, stacked (experts), embedding, head or vector.
+    """Builds an optimizer's ``param_groups``, one per kind of parameter (matrix, embedding, ...).
 
     Attributes:
         names: The name of each parameter in ``param_groups``.
         is_partition: Whether the optimizer runs inside a ``ZeroRedundancyOptimizer``, which forbids splitting groups.
-        needs_ddp_check: Whether parameters were replaced since the last step, so DDP or FSDP2 must be looked for again.
+        needs_ddp_check: Whether the optimizer must find its DDP or FSDP2 wrapper again, since parameters were replaced.
     """
 
     #: The group keys that were already warned about. The default is for pickles from earlier releases.
@@ -50,10 +50,7 @@ class GroupBuilder:
         self._unassigned: set[Tensor] = set()
 
     def split(self, rule: Rule, param_group: Mapping[str, Any]) -> list[ParamGroup]:
-        """Split ``param_group`` into one group per kind of parameter (matrix, embedding, ...), and return the groups.
-
-        A missing ``lr`` or ``weight_decay`` is taken from ``rule``, the optimizer algorithm.
-        """
+        """Split ``param_group`` by kind of parameter (matrix, head, ...). The optimizer ``rule`` supplies defaults."""
         given = param_group["params"]
         if isinstance(given, set):
             raise InputError("got a set of parameters, whose order differs between ranks; expected a list")
@@ -91,9 +88,10 @@ class GroupBuilder:
         return groups
 
     def follow_edits(self, rule: Rule, groups: Sequence[dict[str, Any]]) -> None:
-        """Update the parameter names and fill in missing keys of ``groups``, the ``param_groups`` that a script edited.
+        """Make ``self.names`` and each group's ``"param_names"`` match the edited ``param_groups`` in ``groups``.
 
-        The ``role`` (matrix, head, ...) is inferred, and the optimizer ``rule`` supplies ``lr`` and ``weight_decay``.
+        Missing keys of a group are filled in. ``"role"``, the kind of parameter (matrix, head, ...), is inferred. The
+        optimizer algorithm ``rule`` supplies ``lr`` and ``weight_decay``.
         """
         for group in groups:
             if not isinstance(given := group["params"], list):
@@ -151,10 +149,7 @@ class GroupBuilder:
             self._expects_matrices = False
 
     def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
-        """Warn once about each hyperparameter in the parameter ``groups`` that the optimizer ``rule`` ignores.
-
-        ``fixed`` holds the constructor arguments that a group cannot override, such as ``seed``.
-        """
+        """Warn once about each hyperparameter in the parameter ``groups`` that the optimizer ``rule`` ignores."""
         for key, message in describe_unused_keys(rule, groups, fixed).items():
             if key not in self._reported_keys:
                 warnings.warn(message, stacklevel=1)
@@ -169,10 +164,7 @@ class GroupBuilder:
         }
 
     def _check_stacked(self, rule: Rule, param: Tensor) -> None:
-        """Check that the optimizer ``rule`` can train ``param`` as a batch of matrices, such as ``[experts, m, n]``.
-
-        If it cannot, warn and assign ``param`` to the optimizer for biases and other vectors, typically AdamW.
-        """
+        """Warn and treat ``param`` like a bias if the optimizer ``rule`` cannot train it as a batch of matrices."""
         name = self.names[param]
         try:
             shape = tuple(param.shape)

@@ -59,8 +59,8 @@ def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
     """Return the algorithm that updates a parameter ``group``, such as AdamW for the embeddings if ``rule`` is Muon.
 
-    The group's hyperparameters override the algorithm's. Its ``lr`` and ``weight_decay`` are not copied, because each
-    step reads them directly from the group.
+    The returned algorithm has the group's hyperparameters, except for ``lr`` and ``weight_decay``. Each step reads
+    these two values directly from the group.
     """
     rule = _get_role_rule(rule, group["role"])
     own = {key: group[key] for key in (vars(rule).keys() & group.keys()) - _NOT_FORWARDED}
@@ -72,8 +72,8 @@ def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:
 def have_same_layout(first: Rule, second: Rule) -> bool:
     """Return whether two optimizer algorithms can use each other's state without conversion.
 
-    Their types and all settings, even ``lr``, must be equal. Only betas, momentum and eps may differ, provided that
-    each is nonzero in both: momentum 0.9 matches 0.8, but not 0.
+    Betas, momentum and eps may change between nonzero values: momentum 0.9 matches 0.8, but not 0. The algorithms'
+    types and all other settings, even ``lr``, must be equal.
     """
 
     def describe(rule: Rule) -> dict[str, Any]:
@@ -96,7 +96,7 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
 
 
 def warn_of_skipped_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
-    """Warn if the algorithm of a parameter group needs the loss or a statistic of all parameters."""
+    """Warn if a group's algorithm relies on a pre-step hook, like ``prepare_step``, that simdist.optim never calls."""
     for own in (select_rule(rule, group) for group in groups):
         if own.couples_stacks or own.needs_closure:
             method = "prepare_with_closure" if own.needs_closure else "prepare_step"
@@ -109,9 +109,10 @@ def warn_of_skipped_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]])
 
 
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:
-    """Return ``{key: warning}`` for the hyperparameters set in ``groups`` that optimizer ``rule`` uses in no group.
+    """Return ``{key: warning}`` for the hyperparameters in ``groups`` that have no effect on the optimizer ``rule``.
 
-    ``fixed`` holds the constructor arguments that a group cannot override, such as ``seed``.
+    A key that takes effect in any group is not reported. ``fixed`` holds constructor arguments that a group cannot
+    override, such as ``seed``. A group's attempt to override such an argument is reported.
     """
     given = {**vars(rule.rule_for("vector")), **vars(rule), **fixed}
     known = (given.keys() | _TORCH_KEYS) - _NOT_FORWARDED
@@ -146,7 +147,7 @@ def _describe_unused_key(rule: Rule, group: Mapping[str, Any], index: int, key: 
 
 
 def _keeps_auxiliary(rule: Rule, value: Any) -> bool:
-    """Return whether ``value`` describes the optimizer that ``rule`` already uses for its non-matrix parameters."""
+    """Return whether optimizer ``rule`` already has the settings ``value``, like ``{"lr": 0.1}``, for non-matrices."""
     try:
         return _replace_settings(rule, {"auxiliary": value}) == rule
     except InputError:

@@ -51,10 +51,11 @@ class _OuterOptimizer(RuleOptimizerBase):
 
 
 class LocalUpdateOptimizer(RuleOptimizerBase):
-    """A DiLoCo-style optimizer: replicas step alone with optimizer ``rule``, and periodically take a joint outer step.
+    """A DiLoCo-style optimizer: replicas train independently, and periodically merge their weights in an outer step.
 
-    ``loop`` configures the outer step, and ``options`` are as for :class:`simdist.optim.OrthDion`. The state dict has
-    this replica's weights, as replicas differ between outer steps and a trainer saves only the first replica's model.
+    ``rule`` is the inner optimizer algorithm, and ``loop`` configures the outer step. ``options`` are arguments of
+    :class:`simdist.optim.OrthDion`, such as the process group ``replicas``. A trainer saves only the first replica's
+    model. The replicas differ between outer steps, so the optimizer's state dict includes this replica's weights.
     """
 
     _is_local = True
@@ -175,7 +176,10 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
             self._restore_weights(weights)
 
     def _restore_weights(self, weights: Mapping[Tensor, Tensor]) -> None:
-        """Copy saved ``weights`` into the parameters now, and again before the next forward in case DDP resets them."""
+        """Copy this replica's saved ``weights`` into the parameters now, and again before the next forward pass.
+
+        In between, DDP's constructor may overwrite the parameters with a broadcast from rank 0.
+        """
 
         def write(*_: Any) -> None:
             with torch.no_grad():
@@ -208,9 +212,9 @@ def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
 
 
 def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
-    """Return ``param_groups`` for DiLoCo's outer optimizer, one per kind of parameter (matrix, embedding, ...).
+    """Return ``param_groups`` for DiLoCo's outer optimizer, which trains the named weight copies ``anchors``.
 
-    ``anchors`` are its copies of the weights, by name. ``groups``, the inner ``param_groups``, give each one's kind.
+    The copies are grouped by the ``"role"`` (matrix, head, ...) of their originals in the inner optimizer's ``groups``.
     """
     by_role: dict[str, list[tuple[str, Tensor]]] = {}
     for group in groups:

@@ -48,7 +48,7 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 
 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
-    """Base optimizer that runs algorithm ``rule`` (such as Muon) under DDP or FSDP2; arguments as for ``OrthDion``."""
+    """Base class of the torch optimizers that run a simdist algorithm (``rule``), such as Muon, under DDP or FSDP2."""
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     _encoding: Encoding | None = None
@@ -139,8 +139,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _take_over(self) -> bool:
         """Disable the gradient all-reduce of DDP or HSDP, since this optimizer synchronizes the replicas itself.
 
-        Returns True if it was enabled until this call, in which case the last backward pass already averaged the
-        gradients. It stays disabled in later steps, and resumes if an optimizer that needs it steps these parameters.
+        Returns True if the all-reduce was still enabled, so the current gradients are already averaged. The all-reduce
+        resumes when an ordinary optimizer, such as ``torch.optim.AdamW``, steps the same model.
         """
         if "replicas" in self._process_groups.by_axis:
             register_averaging_optimizer(self)
@@ -156,7 +156,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._wrappers.locate()
 
     def _create_overlap(self) -> None:
-        """Set up the overlap of the optimizer's communication with backward, if ``buckets > 1`` and it is supported."""
+        """Overlap communication with backward if there are several gradient buckets and replicas, or warn why not."""
         if (self._cache.buckets or 1) == 1 or self._process_groups.replicas.size == 1:
             return
         if self._encoding is not None and self._encoding.needs_all_gradients:
@@ -186,7 +186,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             raise
 
     def _refresh(self, *, collective: bool = False) -> None:
-        """Rebatch parameters after edits of ``param_groups`` or ``state``. ``collective`` means all ranks call this."""
+        """Rebuild the cached batches of same-shaped parameters after edits of ``param_groups`` or ``state``.
+
+        ``collective=True`` permits an all-reduce of the state, so all ranks must then make this call.
+        """
         self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
@@ -264,8 +267,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def compute_grad_norm(self) -> Tensor:
         """Return the mean of the replicas' gradient norms, which is equal on all ranks. All ranks must call it.
 
-        With ``replicas``, each replica has its own gradient, so use this common value to decide whether to skip a step.
-        The result is not finite if any gradient is not. Only one number is sent between the replicas.
+        Gradients differ between replicas if this optimizer replaces DDP's all-reduce. Use this common value to decide
+        whether to skip a step. An inf or NaN in any gradient makes the result non-finite. Replicas send only a scalar.
         """
         if self._overlap is not None:
             self._overlap.catch_up()
@@ -293,7 +296,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
         """Wrap an optimizer step in periodic checks that warn of diverged replicas or of updates lost to rounding.
 
-        It also warns if replicas have equal ``grads``, except in step 1 if DDP or HSDP reduced them (``are_averaged``).
+        Equal ``grads`` on two replicas also cause a warning, because they suggest a redundant all-reduce.
+        ``are_averaged`` says that DDP or HSDP is known to have run that all-reduce. This is tolerated in step 1.
         """
         self._steps += bool(grads)
         is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
@@ -321,7 +325,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
-        """Return whether the parameter batches ``stacks`` are still valid after any edits of ``param_groups``."""
+        """Return whether ``stacks``, cached batches of same-shaped parameters, still match ``param_groups``."""
         self._builder.follow_edits(self.rule, self.param_groups)
         is_current = self._cache.follow_coefficients(self.rule, self.param_groups, self.state)
         return is_current and set(stacks) <= set(self._cache.stacks)
@@ -395,8 +399,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def consolidate_state_dict(self) -> None:
         """Send the optimizer state that differs between ranks to rank 0. All ranks must call it.
 
-        Until the next step, rank 0's ``state_dict()`` resumes every replica exactly, and can also be loaded on another
-        mesh. This stores a copy of each replica's buffers on rank 0. Lightning calls this method itself.
+        Until the next step, rank 0 keeps a copy of every replica's optimizer state in its ``state_dict()``. All
+        replicas can resume exactly from that dict. The dict also loads on another mesh. Lightning calls this method.
         """
         with _allow_version_counters():
             self._refresh(collective=True)
@@ -453,10 +457,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load this rank's ``state_dict()``, or one that covers all ranks, which may be from another world size.
+        """Load this rank's own ``state_dict()``, or a state dict that covers all ranks.
 
-        The latter comes from :meth:`consolidate_state_dict` or :meth:`merged_state_dict`. Raises InputError, leaving
-        the optimizer unchanged, if the state belongs to another rank, mesh, optimizer or model.
+        :meth:`consolidate_state_dict` and :meth:`merged_state_dict` provide the second kind, which may be from another
+        world size. Raises InputError for rank-specific state of another rank or mesh, and for any state of another
+        optimizer or model. The optimizer is then unchanged.
         """
         # The base class would cast counters and ranks to the dtype of the parameters.
         state_dict = dict(state_dict)
@@ -502,7 +507,7 @@ class OrthDion(RuleOptimizerBase):
     Edits of ``param_groups`` and ``state`` apply from the next step, and every process must make them. Changing
     ``rank``, the width of the low-rank factors, keeps the error-feedback buffer and restarts the low-rank basis. Each
     group is updated by one algorithm, such as Orth-Dion or AdamW. A group's ``momentum``, which cyclic schedulers set,
-    becomes that algorithm's ``mu`` or first beta. Orth-Dion has neither, so its matrices are not affected. A step may
+    becomes that algorithm's momentum or first beta. Orth-Dion has neither, so its matrices are not affected. A step may
     overwrite the tensors in ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
@@ -513,8 +518,8 @@ class OrthDion(RuleOptimizerBase):
 
     Args:
         params: A module, or parameters, named parameters or groups. The roles of a module's parameters (matrix,
-            embedding, ...) select their optimizer. They are estimated from its layers, and checked in its first forward
-            pass against those that a scenario would infer. A group may set ``role``, ``lr``, ``weight_decay`` and the
+            embedding, ...) select their optimizer. The roles are guessed from the layers. The first forward pass
+            checks the guesses against the autograd graph. A group may set ``role``, ``lr``, ``weight_decay`` and the
             other settings of its optimizer. Without a module or role, any parameter with ``ndim >= 2`` is a matrix.
         replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' low-rank factors and
             averaging the other gradients. This disables the all-reduce of DDP or HSDP over those replicas. Pass a
@@ -523,7 +528,7 @@ class OrthDion(RuleOptimizerBase):
             equal parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
         roles: Maps name patterns to ``matrix``, ``stacked`` (a batch of matrices, such as experts), ``embedding``,
             ``head`` or ``vector``, like the setting ``workload.roles``. It overrides the groups and the inferred roles.
-        seed: Determines, with its name, each matrix's initial low-rank basis. Must be equal on all ranks.
+        seed: Seeds each matrix's initial low-rank basis, together with the matrix's name. Must be equal on all ranks.
         factor_dtype: The dtype in which low-rank factors are sent and summed. None uses that of the parameters.
         find_unused_parameters: Whether a gradient may be None on some replicas, if ``replicas`` is not a DDP module.
             This costs an all-reduce of four bytes per parameter tensor.
@@ -537,8 +542,8 @@ class OrthDion(RuleOptimizerBase):
             gradients and then the factors. To simulate buckets in a scenario, set ``overlap.policy: dataflow``.
         one_hop: Whether exactly two replicas average by swapping whole tensors in one round, not by an all-reduce.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
-            and optionally ``factor_codec``, ``weight_decay``, ``auxiliary`` and others. ``form`` (``"paper"`` or
-            ``"momentum"``) selects the defaults for error feedback and update scaling.
+            and optionally ``factor_codec``, ``weight_decay``, ``auxiliary`` (the AdamW settings) and others. ``form``
+            (``"paper"`` or ``"momentum"``) selects the defaults for error feedback and update scaling.
 
     Raises:
         InputError: If a setting, role or sharding is invalid, or parameters are flattened, as by FSDP1 or DeepSpeed.
@@ -600,11 +605,11 @@ def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf
 
 
 def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_unused: bool) -> dict[Tensor, Tensor]:
-    """Return ``{parameter: this rank's gradient shard}`` for the parameters in ``stacks`` that have a gradient.
+    """Return ``{parameter: this rank's zero-padded gradient shard}``, omitting parameters without a gradient.
 
-    Shards are zero-padded to the same length on all ranks. With ``find_unused``, a gradient that only other replicas
-    have counts as zeros. With several replicas but neither ``find_unused`` nor DDP, raises InputError if only some
-    trainable parameters have gradients, since the replicas might disagree on which. Sparse gradients also raise it.
+    ``stacks`` holds the parameters, batched by shape. Replicas must agree on which parameters have gradients. DDP
+    ensures that agreement. So does ``find_unused``, by filling in zeros. Without either, replicas raise InputError if
+    only some trainable parameters have gradients. A sparse gradient always raises InputError.
     """
     entries = [(stack, name, param) for stack in stacks for name, param in stack.params.items()]
     used = [param.grad is not None for _, _, param in entries]

@@ -1,9 +1,9 @@
 """Optimizer updates that run concurrently with the backward pass, and issue collectives in one order on all ranks.
 
-An update starts once the previous one has issued its last collective between replicas, without waiting for it to
-complete. NCCL also requires a consistent order relative to the collectives of DDP and FSDP2, so on a GPU the calling
-thread blocks until the update has issued its collectives. That is cheap, because waiting for an NCCL collective blocks
-only a CUDA stream.
+Each bucket of parameters is updated in a background thread. A bucket starts once the previous bucket has issued (not
+completed) its last collective between replicas. NCCL also requires a consistent order relative to the collectives of
+DDP and FSDP2. On a GPU, the backward thread therefore blocks until the bucket has issued its collectives. That is
+cheap, because waiting for an NCCL collective blocks only a CUDA stream.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _LATEST: list[Future[None]] = []
 
 
 class OrderedRun:
-    """Runs the optimizer update ``run`` in a background thread, issuing its collectives after earlier updates' ones.
+    """Runs ``run``, the optimizer update of one bucket of parameters, in a background thread.
 
-    On a GPU, ``lane`` is the index of the side CUDA stream to use.
+    Updates issue their collectives in start order. On a GPU, ``lane`` is the index of the side CUDA stream to use.
     """
 
     def __init__(self, run: ProgramRun[Any], device: torch.device, lane: int) -> None:
@@ -38,9 +38,9 @@ class OrderedRun:
         self._issued: Future[None] = Future()
 
     def start(self, exchanges: int | None) -> None:
-        """Start the optimizer update in a background thread, and leave the remainder to :meth:`finish`.
+        """Start the optimizer update in a background thread. Call :meth:`finish` later to complete the update.
 
-        The thread issues the first ``exchanges`` sets of concurrent cross-replica collectives, or all of them if None.
+        ``exchanges`` limits how many rounds of collectives between replicas the thread issues. None sets no limit.
         """
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
@@ -64,7 +64,10 @@ class OrderedRun:
             self._issued.set_result(None)
 
     def finish(self) -> None:
-        """Complete, in this thread, the update begun in the background. Call :func:`wait_for_issuing` first."""
+        """Run the rest of the background optimizer update in the calling thread.
+
+        To keep collectives in order, first wait for all background threads with :func:`wait_for_issuing`.
+        """
         self._issued.result()
         with self._use_stream():
             self.run.finish()
@@ -87,5 +90,5 @@ def _get_stream(device: torch.device, lane: int) -> torch.cuda.Stream:
 
 @cache
 def _wait_at_exit() -> None:
-    """Register an ``atexit`` wait for the background update thread, which could abort the process at shutdown."""
+    """Wait at exit for the optimizer's background threads. A running thread could abort the process at shutdown."""
     atexit.register(lambda: wait(_LATEST, _EXIT_SECONDS))

@@ -48,7 +48,7 @@ def pad_rows(x: Tensor, rows: int) -> Tensor:
 
 
 class ParamStack:
-    """Parameters of one group that have the same shape, dtype and sharding, with their optimizer state.
+    """A stack: parameters of one group with equal shape, dtype and sharding, and their batched optimizer state.
 
     Attributes:
         group: Index of the parameter group.
@@ -57,10 +57,10 @@ class ParamStack:
         rows: Length of dimension 0 in a shard, which is zero-padded to the same length on all ranks.
         shard_axis: The name of the axis over which the rows are sharded, if any.
         state: The optimizer state of all the parameters, batched along dimension 0.
-        bucket: The index of the bucket in which the stack is updated during the backward pass.
+        bucket: The index of the stack's gradient bucket. As in DDP, buckets communicate in turn during backward.
         is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
-        took_usual_branches: Whether every data-dependent branch of the last step had its usual outcome. If so, the next
-            step assumes those outcomes instead of waiting for the GPU.
+        took_usual_branches: Whether the last step's numerical checks, as for Cholesky success, went as expected. If so,
+            the next step assumes the same results instead of waiting for the GPU.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -89,7 +89,7 @@ class ParamStack:
 
     @property
     def rule_worker(self) -> Worker:
-        """The rank's device mesh handle for the optimizer's collectives. In local SGD, it spans only this replica."""
+        """The ``Worker`` through which the optimizer issues collectives. In local SGD, it spans only this replica."""
         return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
@@ -111,7 +111,7 @@ class ParamStack:
         return self.assignment.joined({name: self.to_shard(param) for name, param in self.params.items()})
 
     def detach_state(self) -> None:
-        """Clone the optimizer state if a ``state_dict()`` shares its tensors, so that a step can overwrite them."""
+        """Clone the optimizer state if an earlier ``state_dict()`` aliases it, so steps cannot change that dict."""
         if self.is_exported:
             self.state = tree_map_only(Tensor, Tensor.clone, self.state)
             self.is_exported = False

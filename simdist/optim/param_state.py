@@ -35,9 +35,9 @@ ONE_FILE_HINT = (
 class _Field(NamedTuple):
     """How the optimizer state field ``name``, such as a momentum buffer, is stored in ``optimizer.state[param][key]``.
 
-    ``kind`` is ``rows`` for a tensor sharded like the parameter, ``shared`` for one equal on all shards, ``scalar`` for
-    a value like a step count, or ``opaque`` for the indivisible state of several parameters, stored with the first.
-    ``averages`` is whether the replicas' values differ, but may all be replaced by their mean.
+    ``kind`` is ``rows`` for a tensor sharded like the parameter, ``shared`` for a tensor equal on all shards, or
+    ``scalar`` for a value like a step count. An ``opaque`` field covers several parameters, and is stored whole under
+    the first parameter. ``averages`` marks a per-replica buffer that may be replaced by its mean over the replicas.
     """
 
     name: str
@@ -72,18 +72,16 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
-    """Describe the optimizer state buffers that differ between replicas, such as error-feedback residuals.
-
-    ``stack`` is a batch of same-shaped parameters. Each result has a buffer's name and its ``optimizer.state`` key.
-    """
+    """Describe the optimizer state buffers that differ between replicas, such as error-feedback residuals."""
     layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
 
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Split the batched optimizer state of same-shaped parameters into ``{parameter: {key: view}}``, with any padding.
+    """Split the batched optimizer state of same-shaped parameters into ``{parameter: {key: view}}``.
 
-    ``means`` maps field names to their averages over the replicas, which then replace this replica's own values.
+    The views keep the shards' zero padding. ``means`` has averages over the replicas, to use instead of this replica's
+    values. For example, ``means["buffer"]`` replaces the key ``buffer@replica1`` by the key ``buffer``.
     """
     states: dict[Tensor, dict[str, Any]] = {param: {} for param in stack.params.values()}
     for name, key, kind, _ in describe_fields(stack):

@@ -31,7 +31,7 @@ class ProcessGroups:
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
         replicas: The data-parallel mesh axis that the optimizer synchronizes; of size one if gradients arrive averaged.
-        is_local: Whether the replicas keep their own gradients, and only an outer optimizer synchronizes them.
+        is_local: Whether the replicas train independently and only merge their weights periodically, as in DiLoCo.
         by_axis: The process group of each mesh axis (``replicas``, ``shards``), by name.
         hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
@@ -98,9 +98,9 @@ class ProcessGroups:
         self._waiting_key = None
 
     def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
-        """Replace the process group over which the optimizer synchronizes data-parallel replicas. None removes it.
+        """Set the process group over which the optimizer synchronizes data-parallel replicas. Pass None for no group.
 
-        Removing it at world size > 1 raises InputError if an option in use, such as gradient compression, needs it.
+        Some options, such as gradient compression, need a group at world size > 1. Passing None then raises InputError.
         """
         self.by_axis.pop("replicas", None)
         if group is not None:
@@ -116,7 +116,7 @@ class ProcessGroups:
 
     @property
     def averaged(self) -> Axis:
-        """The mesh axis over which gradients are averaged: the replicas, or an axis of size one if each steps alone."""
+        """The mesh axis over which gradients are averaged: the replicas, or an axis of size one in local SGD."""
         return Axis.from_rank("replicas", 1, 0) if self.is_local else self.replicas
 
     @property
@@ -175,7 +175,7 @@ class ProcessGroups:
         return Worker(index, count, mesh, seed, InlineOps(index, count)).with_options(self._options)
 
     async def count(self, flags: Tensor) -> Tensor:
-        """Sum the tensor ``flags`` elementwise over FSDP ranks and then replicas, to count the ranks that set each."""
+        """Return, for each 0/1 flag in ``flags``, how many ranks set that flag across all FSDP shards and replicas."""
         for name in sorted(self.by_axis.keys() - {"workers"}, reverse=True):
             flags = await self._make_axis(name).sum(flags)
         return flags
@@ -196,7 +196,10 @@ class ProcessGroups:
 
 
 def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
-    """Return the data-parallel group of a model without DDP: HSDP's replicate group, None for FSDP, else the world."""
+    """Return the process group that connects the replicas of ``module``. The module must have no DDP wrapper.
+
+    HSDP gives its replicate group. Plain FSDP has no replicas and gives None. An unsharded model gives the world group.
+    """
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)
     return dist.group.WORLD

@@ -1,8 +1,8 @@
 """Checkpointing of optimizer state that differs between ranks, under keys that name the rank, like ``buffer@replica1``.
 
-A state dict also records the mesh and rank that saved it, as a suffix of the last parameter group's ``role`` string:
-``head@replicas2@shards4@rank0``. A new key for this would make older checkpoints unloadable, because
-``torch.distributed.checkpoint`` requires a checkpoint to have every key and shape that it loads into.
+A state dict also records which mesh and rank saved it, as in ``@replicas2@shards4@rank0``. The record is appended to an
+existing string, ``param_groups[-1]["role"]``. A separate key would make older checkpoints unloadable, because
+``torch.distributed.checkpoint`` rejects a checkpoint with a missing key or a different shape.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _ORIGIN = re.compile(r"@replicas(\d+)@shards(\d+)(?:@rank(\d+))?$")
 
 
 class Origin(NamedTuple):
-    """The replica count, shard count and global rank that saved a state dict; ``rank`` is None if it covers all."""
+    """Where a state dict was saved: the mesh sizes and the global rank. A state dict of all ranks has ``rank=None``."""
 
     replicas: int
     shards: int
@@ -34,25 +34,23 @@ class Origin(NamedTuple):
 
     @classmethod
     def from_stacks(cls, stacks: Sequence[ParamStack], is_complete: bool = False) -> Origin:
-        """Return the replica and shard counts of the parameters in ``stacks``, and this process's global rank.
-
-        The rank is None without a process group, or if ``is_complete``: the state dict holds the state of all ranks.
-        """
+        """Return the current mesh sizes and rank. ``is_complete`` omits the rank, for a state dict of all ranks."""
         meshes = [stack.worker.mesh for stack in stacks]
         replicas = max((mesh.replicas.size for mesh in meshes), default=1)
         shards = max((mesh.shards.size for mesh in meshes), default=1)
         return cls(replicas, shards, dist.get_rank() if dist.is_initialized() and not is_complete else None)
 
     def write(self, groups: Sequence[dict[str, Any]]) -> None:
-        """Append the mesh sizes and rank, like ``@replicas2@shards4@rank0``, to the string ``groups[-1]["role"]``."""
+        """Tag a state dict's ``param_groups`` with the saving mesh and rank, as in ``@replicas2@shards4@rank0``."""
         rank = "" if self.rank is None else f"@rank{self.rank}"
         groups[-1]["role"] += f"@replicas{self.replicas}@shards{self.shards}{rank}"
 
 
 def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], Origin | None]:
-    """Return (a checkpoint's parameter ``groups``, the mesh sizes and rank that saved it or None if not recorded).
+    """Separate a checkpoint's parameter ``groups`` from the tag that records the saving mesh and rank.
 
-    The record is a suffix of a group's ``"role"`` string, like ``@replicas2@shards4@rank0``, which is stripped.
+    A group's ``"role": "head@replicas2@shards4@rank0"`` becomes ``"role": "head"``, and gives ``Origin(2, 4, 0)``.
+    Without a tag, the returned origin is None.
     """
     plain = list(groups)
     origin = None
@@ -71,9 +69,9 @@ def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
 def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
     """Gather the optimizer state that differs between the ranks of ``group``, and return it merged with ``entries``.
 
-    ``entries`` is this rank's per-parameter state. Rank-specific keys have a suffix, as in ``buffer@replica1``. Keys
-    with an ``@shard`` suffix are gathered if ``over_shards``, and otherwise those with ``@replica``. Unless ``to_all``,
-    only the group's first rank receives them.
+    ``entries`` is this rank's per-parameter state. Keys like ``buffer@replica1`` are gathered. With ``over_shards``,
+    keys like ``buffer@shard1`` are gathered instead. With ``to_all``, every rank receives the gathered state. Otherwise
+    only the group's first rank does, and the other ranks return their own ``entries``.
     """
     marker = "@shard" if over_shards else "@replica"
     own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
@@ -99,8 +97,8 @@ def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: b
 class ExportedTensors:
     """Remembers the tensors of the last ``state_dict()``, to tell whether a checkpoint loader has overwritten them.
 
-    PyTorch's loaders start from the optimizer's own state dict, and silently keep what the checkpoint lacks. ``origin``
-    is the mesh and rank that this state dict records, if any.
+    PyTorch loads a checkpoint in place into the optimizer's ``state_dict()``. A tensor missing from the checkpoint
+    silently keeps its old value. ``origin`` is the mesh and rank recorded by that ``state_dict()`` call, if any.
     """
 
     def __init__(self, entries: Entries, origin: Origin | None) -> None:
@@ -110,7 +108,7 @@ class ExportedTensors:
         self._devices = {x.device for x in tensors if x.ndim}
 
     def are_untouched(self, values: Iterable[Any]) -> bool:
-        """Return whether ``values`` has tensors, and no checkpoint loader has written to any since ``state_dict()``."""
+        """Return whether all tensors in the loaded ``values`` are unchanged since ``state_dict()``; False if none."""
         tensors = [x for x in map(to_local, iter_tensors(list(values))) if x.ndim and x.numel()]
         return bool(tensors) and all(map(self._is_untouched, tensors))
 

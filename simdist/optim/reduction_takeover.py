@@ -1,8 +1,8 @@
 """Suspension of DDP's and FSDP2's gradient all-reduce over replicas, for optimizers that synchronize the replicas.
 
-The all-reduce resumes when another optimizer steps on the same parameters. It is suspended or resumed only in steps and
-forward passes, which all ranks run in the same order, and never by garbage collection, whose timing differs between
-ranks.
+The all-reduce resumes when an ordinary optimizer, such as ``torch.optim.AdamW``, steps the same parameters. All ranks
+must switch together, so only steps and forward passes switch the all-reduce. Garbage collection never does, because its
+timing differs between ranks.
 """
 
 import warnings
@@ -51,7 +51,10 @@ _AVERAGING_OPTIMIZERS: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
 def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
-    """Mark ``optimizer`` as averaging gradients itself, so that its steps leave DDP's or HSDP's all-reduce off."""
+    """Record that ``optimizer`` averages gradients itself, and so does not need DDP's or HSDP's all-reduce.
+
+    :func:`suspend_reduction` disables that all-reduce. A step of an unregistered optimizer enables it again.
+    """
     _AVERAGING_OPTIMIZERS.add(optimizer)
     _watch_optimizer_steps()
 
@@ -117,10 +120,10 @@ def _watch_optimizer_steps() -> None:
 
 
 def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Step pre-hook that re-enables the DDP or HSDP all-reduce that a simdist optimizer disabled on these parameters.
+    """Step pre-hook that restores DDP's or HSDP's gradient all-reduce for the parameters of ``optimizer``.
 
-    It acts only if ``optimizer`` relies on that all-reduce, as ``torch.optim.AdamW`` does. It also averages the current
-    gradients, since the last backward pass did not.
+    A simdist optimizer may have disabled the all-reduce earlier. The hook then also averages the current gradients,
+    since backward did not. The hook does nothing if ``optimizer`` synchronizes the replicas itself.
     """
     # A wrapper such as Lookahead shares the groups of the optimizer inside it.
     own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}

@@ -21,10 +21,7 @@ _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether the periodic checks run in step number ``count``: at powers of 2 and at multiples of 1,024.
-
-    They detect weights that differ between replicas, and updates so small that 16-bit weights round them away.
-    """
+    """Return whether the optimizer's sanity checks run in step ``count``: at powers of 2 and at multiples of 1,024."""
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
 
 
@@ -62,7 +59,6 @@ def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) 
     """Context manager that warns if this rank's weight ``checksum`` differs from the next rank's in ``replicas``.
 
     The ``with`` body must run a collective over ``replicas``, so that both ranks have published their checksums.
-    ``count`` is the 1-based step number, which selects the advice in the warning.
     """
     is_equal = _publish("weights", checksum, replicas)
     yield
@@ -80,7 +76,7 @@ def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) 
 def _publish(topic: str, checksum: int, replicas: dist.ProcessGroup) -> Callable[[], bool | None]:
     """Write ``checksum`` under ``topic`` to the key-value store of the process group ``replicas``.
 
-    Returns a function that tells whether the next rank's checksum is equal, or None if that is not yet written.
+    The returned function tells whether the next rank wrote the same checksum. It gives None until that rank writes.
     """
     store = dist.distributed_c10d._get_process_group_store(replicas)
     own = replicas.rank()

@@ -28,7 +28,10 @@ _PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
 
 
 def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
-    """Warn in the next forward if a parameter's guessed kind, like ``estimates["fc.weight"] = "head"``, is wrong."""
+    """Check the optimizer's guess of each parameter's kind (matrix, embedding, head, ...) in the next forward pass.
+
+    ``estimates`` has the guesses by parameter name. A hook warns if the autograd graph shows a different use.
+    """
     cancel_role_check(module)
     inner = unwrap_module(module)
     if estimates and not isinstance(inner, torch.jit.ScriptModule):

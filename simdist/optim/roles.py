@@ -33,7 +33,7 @@ def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
 
 
 def choose_name(name: str | None, taken: Collection[str]) -> str:
-    """Return a parameter name that is not in ``taken``: ``name``, with a suffix if needed, or ``param<N>`` for None."""
+    """Return ``name``, with a suffix if the name is already in ``taken``. The default is ``f"param{len(taken)}"``."""
     name = f"param{len(taken)}" if name is None else name
     while name in taken:
         name = f"{name}#{len(taken)}"

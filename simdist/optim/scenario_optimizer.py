@@ -48,9 +48,9 @@ def build_optimizer(
     """Return an optimizer and a scheduler that train ``model``, under DDP or FSDP2, as a simulated scenario does.
 
     They reproduce the scenario's optimizer, learning rate schedule, weight decay, clipping, codecs, compression and
-    overlap. With a schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step
-    after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer has
-    the methods of :class:`OrthDion`.
+    overlap. With a training method such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer
+    step after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer
+    has the methods of :class:`OrthDion`.
 
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
@@ -69,7 +69,7 @@ def build_optimizer(
         trust: Whether to import code that is stored with a run folder or YAML file.
 
     Raises:
-        InputError: If the scenario is invalid, or its schedule neither averages in every step nor takes outer steps.
+        InputError: If the scenario is invalid, or uses neither per-step gradient averaging nor an outer optimizer.
 
     Warns:
         UserWarning: Once, naming each setting that affects the scenario's updates or bytes and is not carried over.
@@ -146,7 +146,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
 
 
 def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
-    """Split the optimizer's ``param_groups`` in place where ``job`` gives some parameters another weight decay."""
+    """Apply the per-parameter weight decays of the training config ``job``, by splitting ``optimizer.param_groups``."""
     groups: list[dict[str, Any]] = []
     for group in optimizer.param_groups:
         by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)
@@ -160,8 +160,8 @@ def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
 
 
 def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -> float:
-    """Return ``LambdaLR``'s multiplier at ``step`` of the schedule ``rates``, which is constant after ``steps`` steps.
+    """Return ``LambdaLR``'s multiplier at ``step``. The multiplier stays constant after the schedule ``rates`` ends.
 
-    ``batch_size`` is the number of examples per step, for schedules that scale the learning rate with it.
+    ``steps`` is the schedule's length. Some schedules scale with ``batch_size``, the number of examples per step.
     """
     return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)

@@ -36,10 +36,10 @@ class _Layout(NamedTuple):
 
 
 class StackCache:
-    """Holds an optimizer's parameters in batches of equal shape (stacks), rebuilt atomically when the groups change.
+    """Caches an optimizer's parameters in batches of equal shape (stacks).
 
-    ``views`` holds each stack with the per-parameter views of its optimizer state, in the same order on all ranks.
-    ``buckets`` is the number of gradient buckets among which the stacks are divided, or None without bucketing.
+    Edits of ``param_groups`` cause a rebuild. A failed rebuild changes nothing. ``views`` holds the stacks and their
+    state, in the same order on all ranks. ``buckets`` is the number of gradient buckets, or None without bucketing.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
@@ -81,7 +81,6 @@ class StackCache:
         """Refresh the cached hyperparameters after a script or scheduler changed momentum, betas or eps.
 
         Returns False, without refreshing, if a change requires rebuilding the cached batches of same-shaped parameters.
-        ``rule``, ``groups`` and ``state`` are the optimizer's algorithm, ``param_groups`` and per-parameter state.
         """
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
@@ -91,10 +90,10 @@ class StackCache:
 
     @torch.no_grad()
     def refresh(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State, collective: bool) -> None:
-        """Rebuild the batches of same-shaped parameters that are outdated by edits of ``groups`` or ``state``.
+        """Bring the cached batches of same-shaped parameters up to date with a script's edits of the optimizer.
 
-        These are the optimizer's ``param_groups`` and ``state``, and ``rule`` is its algorithm. Pass
-        ``collective=True`` only if all ranks make this call, because it may then communicate.
+        ``rule``, ``groups`` and ``state`` are the optimizer's algorithm, ``param_groups`` and ``state``.
+        ``collective=True`` permits communication, so all ranks must then make this call.
         """
         layout = self._read_layout(rule, groups, state)
         kept = [views for views in self.views if self._suits(views.stack, layout) and not views.is_edited(state)]
@@ -139,8 +138,7 @@ class StackCache:
     ) -> None:
         """Replace the contents of ``state``, the live ``optimizer.state``, with the state ``saved`` in a checkpoint.
 
-        The batches of same-shaped parameters are first rebuilt from the algorithm ``rule`` and from ``groups``, the
-        optimizer's ``param_groups``. Then ``select(batches)`` must return the part of ``saved`` for this rank to load.
+        ``select`` gets the parameters, batched by shape. It must return the part of ``saved`` for this rank to load.
         """
         layout = self._read_layout(rule, groups, saved)
         wholes = list(self._iter_whole_stacks(layout, [], saved))
@@ -174,10 +172,10 @@ class StackCache:
         )
 
     def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:
-        """Group the parameters into the largest possible batches, of equal parameter group, shape, dtype and sharding.
+        """Yield batches with fresh optimizer state. A batch's parameters share their group, shape, dtype and sharding.
 
-        ``layout`` lists the trained parameters, and those already batched in ``kept`` are skipped. The batches have
-        fresh optimizer state; the caller loads ``saved`` later. Raises InputError if one of its entries is not a dict.
+        ``layout`` lists the trained parameters. Parameters already batched in ``kept`` are skipped. ``saved`` is the
+        optimizer state that the caller will load. Raises InputError if a parameter's saved state is not a dict.
         """
         stacked = {param for views in kept for param in views.stack.params.values()}
         alike: dict[tuple[int, str | None, torch.dtype, torch.device], dict[str, Tensor]] = defaultdict(dict)
@@ -202,10 +200,10 @@ class StackCache:
     def _make_views(
         self, layout: _Layout, wholes: Iterable[ParamStack], saved: State, previous: Mapping[Tensor, StateViews]
     ) -> Iterator[StateViews]:
-        """Split the parameter batches ``wholes`` further, and yield each part with per-parameter views of its state.
+        """Split ``wholes``, batches of same-shaped parameters, into parts that can be updated together.
 
-        Parameters are separated if they differ in gradient bucket, in their step count in the state ``saved``, or in
-        the batch that they were in before, which ``previous`` gives.
+        A part's parameters share a gradient bucket, and a step count in the optimizer state ``saved``. ``previous``
+        maps each parameter to its batch before this rebuild. Old batches that have state are never merged.
         """
         buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for whole in wholes:

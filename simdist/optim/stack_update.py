@@ -27,9 +27,9 @@ class StackUpdate:
     If ``is_early``, the step starts during backward and may be abandoned, so nothing is written before :meth:`commit`.
     If ``is_in_place``, the update is computed without reading the weights, and :meth:`commit` applies it in place.
 
-    To avoid GPU syncs, the step guesses the outcome of data-dependent conditions, such as whether a matrix is well
-    conditioned. ``surprises`` has a boolean tensor for each, true if the outcome was not the usual one. If that list is
-    not empty, the caller must call :meth:`settle`, which corrects the update after a wrong guess and then commits it.
+    To avoid GPU syncs, the step guesses the results of numerical checks, such as whether a matrix is well conditioned.
+    ``surprises`` has one boolean tensor per guess, true if the guess was wrong. After any guess, right or wrong, the
+    caller must call :meth:`settle`. That method corrects the update if needed and then commits the update.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -48,15 +48,18 @@ class StackUpdate:
         self.surprises: list[Tensor] = []
 
     def is_current(self, settings: UpdateSettings) -> bool:
-        """Return whether the optimizer state and hyperparameters (``settings``) are as when this update started."""
+        """Return whether this optimizer update, which started during backward, is still valid.
+
+        The optimizer state must be unchanged, and ``settings`` must equal the hyperparameters used at the start.
+        """
         versions = [tensor._version for tensor in iter_tensors(self.stack.state)]
         return settings == self._settings and self.stack.state is self._state and versions == self._versions
 
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
         """Compute the update from this rank's gradient shards, and normally apply it at once.
 
-        An update that starts during backward may be abandoned, so it waits for :meth:`commit`. One that defers a
-        numerical check to avoid a GPU sync may need correcting, so it waits for :meth:`settle`.
+        An update that starts during backward may be abandoned, so :meth:`commit` applies it later. To avoid a GPU sync,
+        an update may assume a result such as Cholesky success. :meth:`settle` then corrects and applies that update.
         """
         stack = self.stack
         a = self._assignment
@@ -85,10 +88,10 @@ class StackUpdate:
         return usual if self.stack.took_usual_branches else bool(condition)
 
     async def settle(self, is_surprised: bool) -> None:
-        """Apply the update, now that the results of its deferred numerical checks are known.
+        """Apply the parameter update that :meth:`compute` left pending.
 
-        To avoid GPU syncs, :meth:`compute` may assume the usual results, such as that Cholesky succeeds. Pass
-        ``is_surprised=True`` if any was unusual. An update built on a wrong assumption is then corrected first.
+        To avoid GPU syncs, :meth:`compute` may guess the results of numerical checks, such as that Cholesky succeeds.
+        Pass ``is_surprised=True`` if any guess was wrong. The update is then corrected first.
         """
         assert self._pending is not None
         if is_surprised and self.stack.took_usual_branches:

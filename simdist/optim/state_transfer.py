@@ -1,4 +1,4 @@
-"""Rebuilding of batched optimizer state from per-parameter state, after a checkpoint load or a script's edits."""
+"""Stacking of same-shaped parameters' optimizer state, after a checkpoint load or a script's edits of the optimizer."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def partition_by_state(
 ) -> list[dict[str, Tensor]]:
     """Split ``stack``, a batch of same-shaped parameters, into ``{name: parameter}`` dicts whose state can be batched.
 
-    The parameters in a dict agree in the step count and low-rank factor width of their optimizer state in ``saved``. If
-    they have state, they also come from the same earlier batch, which ``previous`` gives for each parameter.
+    ``saved`` is the per-parameter optimizer state. Batching requires equal step counts and low-rank factor widths.
+    ``previous`` maps each parameter to its batch before this regrouping. Old batches that have state are never merged.
     """
     fields = describe_fields(stack)
     parts = defaultdict[Hashable, dict[str, Tensor]](dict)
@@ -49,9 +49,9 @@ def partition_by_state(
 def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups: ProcessGroups | None) -> None:
     """Load the per-parameter optimizer state ``saved``, if any, into ``new``, a batch of same-shaped parameters.
 
-    ``old`` is the previous batch, if any. If it was built with other optimizer settings, the state is adapted: for
-    example, low-rank factors restart when their rank changes. That may need an all-reduce over ``groups``, so pass None
-    unless all ranks make this call. Raises InputError if it needs ``groups`` but got None, or the state is invalid.
+    ``old``, if given, held these parameters until now. The state is adapted to any changed hyperparameters: for
+    example, resized low-rank factors are reinitialized. Adapting may need an all-reduce over ``groups``. Pass None
+    unless all ranks make this call. Raises InputError if the all-reduce lacks ``groups``, or the state is invalid.
     """
     stack = new.stack
     if not any(saved.get(param) for param in stack.params.values()):
@@ -67,10 +67,10 @@ def transfer_state(new: StateViews, saved: State, old: StateViews | None, groups
 
 
 def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, keys: set[str]) -> None:
-    """Raise InputError if parameters that share one indivisible optimizer state have been regrouped, cast or moved.
+    """Raise InputError if parameters that share one indivisible optimizer state changed group, dtype or device.
 
-    Some optimizers keep one state for a whole batch of same-shaped parameters, under ``keys`` in the first parameter's
-    entry of ``saved``. The new batch ``stack`` must then match ``old``, the batch at the time of saving (if known).
+    Some optimizers keep one state for a whole batch of same-shaped parameters. ``keys`` names that state in
+    ``saved[first_parameter]``. The new batch ``stack`` must match ``old``, the batch at the time of saving (if known).
     """
     params = list(stack.params.values())
     is_intact = old is None or (
@@ -86,10 +86,11 @@ def _check_undivided(stack: ParamStack, saved: State, old: StateViews | None, ke
 def _convert_entry(
     entry: dict[str, Any], initial: dict[str, Any], old: StateViews, new: StateViews, groups: ProcessGroups | None
 ) -> dict[str, Any]:
-    """Return ``entry``, one parameter's optimizer state, converted from the hyperparameters of ``old`` to ``new``.
+    """Return ``entry``, one parameter's optimizer state, adapted to a change of hyperparameters.
 
-    Fields that must restart, as after a change of the low-rank factors' rank, come from the fresh state ``initial``.
-    ``groups`` serve to average per-replica buffers if needed; None forbids communication.
+    ``old`` and ``new`` hold the parameter's settings and state shapes before and after the change. Invalidated fields,
+    such as resized low-rank factors, are reset to their values in ``initial``. Per-replica buffers may need averaging
+    over the process groups ``groups``. Pass None to forbid communication.
     """
     before = old.stack.assignment
     after = new.stack.assignment

@@ -20,10 +20,9 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 class StateViews:
     """Exposes the batched optimizer state of same-shaped parameters as per-parameter views in ``optimizer.state``.
 
-    Editing a view in place changes the batched state. ``stack`` holds the parameters, and its state must be newly
-    initialized. ``extras`` has each parameter's initial gradient compression state, to be stored beside the views. The
-    attribute ``shapes`` maps each state field to its initial shape for one parameter, or to None if it is empty or not
-    a tensor.
+    Editing a view in place changes the batched state. ``stack`` holds the parameters. Create this object before a step
+    or a load changes ``stack.state``. ``extras`` has each parameter's initial gradient compression state. The attribute
+    ``shapes`` has each state field's initial per-parameter shape; empty tensors and non-tensors get None.
     """
 
     def __init__(self, stack: ParamStack, extras: Mapping[Tensor, dict[str, Any]]) -> None:
@@ -74,7 +73,7 @@ class StateViews:
             self._initial = None
 
     def strip_fields(self, entry: Mapping[str, Any]) -> dict[str, Any]:
-        """Return ``entry``, a parameter's ``optimizer.state`` dict, without the algorithm's fields, like moments."""
+        """Return the extra items of a parameter's optimizer state ``entry``: compression state and user-added keys."""
         return {key: x for key, x in entry.items() if str(key).partition("@")[0] not in self.shapes}
 
     def is_edited(self, state: State) -> bool:
@@ -88,7 +87,7 @@ class StateViews:
         return not all(torch.equal(*pair) for pair in self._scalars)
 
     def is_initial(self, state: State) -> bool:
-        """Return whether these parameters' optimizer ``state`` is empty or still has its initial values."""
+        """Return whether the optimizer ``state`` of each parameter in ``self.stack`` is empty or has initial values."""
         return self._initial is not None and all(
             not state.get(param) or _are_equal(state[param], entry) for param, entry in self._initial.items()
         )

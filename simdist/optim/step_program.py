@@ -23,9 +23,8 @@ Gradients = Mapping[Tensor, Tensor]
 class StepProgram(NamedTuple):
     """One optimizer step for a set of parameters: it averages their gradients over ``replicas``, then updates them.
 
-    ``targets`` are the batches of same-shaped parameters, and ``updates[i]`` computes and applies the update of
-    ``targets[i]``. ``encoding``, if given, compresses what the step sends. ``factor_dtype``, if given, is the dtype in
-    which low-rank factors (as in Dion) are sent.
+    ``updates[i]`` updates ``targets[i]``, a batch of same-shaped parameters. ``encoding``, if given, compresses what
+    the step sends. ``factor_dtype``, if given, is the dtype in which low-rank factors (as in Dion) are sent.
     """
 
     targets: Sequence[Target]
@@ -46,7 +45,7 @@ class StepProgram(NamedTuple):
         run_program(self._encode(program), groups, self.factor_dtype)
 
     def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
-        """Return ``grads`` averaged over replicas. Those that the optimizer reduces itself, as in Dion, stay local."""
+        """Return ``grads`` averaged over replicas, except for gradients that an algorithm like Dion reduces itself."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
@@ -56,10 +55,10 @@ class StepProgram(NamedTuple):
             update.commit()
 
     def settle(self, surprises: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
-        """Apply the updates whose numerical checks, such as whether Cholesky succeeded, were deferred to avoid a sync.
+        """Apply the parameter updates that guessed a result, such as Cholesky success, to avoid a GPU sync.
 
-        ``surprises`` maps each such update to whether a check had an unusual result. An update that wrongly assumed the
-        usual result is recomputed first, which may run collectives on the process groups ``groups``.
+        ``surprises`` maps each such update to whether a guess was wrong. An update with a wrong guess is recomputed
+        first, which may run collectives on the process groups ``groups``.
         """
         if programs := [update.settle(surprises[update]) for update in self.updates if update in surprises]:
             run_program(self._encode(together(*programs)), groups, self.factor_dtype)
