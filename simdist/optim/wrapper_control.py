@@ -27,9 +27,8 @@ from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
 class WrapperControl:
     """Finds a model's DDP and HSDP wrappers and suspends their gradient all-reduce, which the optimizer replaces.
 
-    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` is the model, if the user
-    built the optimizer from a model instead of a list of parameters. ``replicas`` is a model (e.g. a DDP wrapper) whose
-    data-parallel process group the user told the optimizer to use. Either may be None.
+    ``groups`` and ``params`` are the optimizer's process groups and parameters. ``module`` is the model from which the
+    optimizer was built, if any. ``replicas`` is the model that supplies the data-parallel group, if any.
     """
 
     def __init__(
@@ -51,7 +50,7 @@ class WrapperControl:
         return self._groups.ddp is not None or any(isinstance(param, DTensor) for param in self._params)
 
     def locate(self) -> None:
-        """Look up the model's data-parallel process group and HSDP parameters, which ``fully_shard`` can change."""
+        """Refresh the cached data-parallel group and set of HSDP-managed weights. ``fully_shard`` can change both."""
         groups = self._groups
         if self._model is not None and (model := self._model()) is not None and groups.ddp is None:
             groups.replace_replicas(find_replica_group(model))
@@ -68,16 +67,16 @@ class WrapperControl:
             require_parameters(self._groups.ddp.module.named_parameters(), self._params, "a DDP module")
 
     def take_over(self) -> bool:
-        """Suspend the gradient all-reduce of the known DDP and HSDP wrappers; return whether any was still active."""
+        """Turn off the gradient all-reduce of every DDP or HSDP wrapper found; return whether any all-reduce was on."""
         wrappers = [one for one in (self._groups.ddp, *self._adopted, *self._hybrid) if one is not None]
         has_averaged = [suspend_reduction(wrapper) for wrapper in wrappers]
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
-        """Look in ``module`` for a DDP wrapper of the optimizer's parameters, and suspend its gradient all-reduce.
+        """Find a DDP wrapper of the optimizer's parameters in ``module``; suspend the wrapper's gradient all-reduce.
 
-        A global forward pre-hook calls this on each module that is about to run. Returns True if that hook can be
-        removed, because a wrapper is known or the model has started a forward pass with gradients enabled.
+        A global forward pre-hook calls this method. Returns whether the search is over. The search ends when DDP or
+        FSDP2 is found, or at the model's first forward pass with gradients enabled.
         """
         if not any(param in self._params for param in module.parameters()):
             return False

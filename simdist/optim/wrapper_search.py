@@ -1,7 +1,7 @@
 """Discovery of the DDP wrappers that a trainer puts around a model without passing them to the optimizer.
 
-A search inspects the modules that are called before the optimizer's first step. Its forward hook applies to every
-module, so it is removed as soon as the model has run, before ``torch.compile`` would trace it.
+A global forward pre-hook inspects the modules that are called before the optimizer's first step. The hook is removed as
+soon as the model has run, so that ``torch.compile`` does not trace the hook.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ _NEW_WRAPPERS: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDiction
 
 
 def start_search(params: Collection[Tensor], inspect: Callable[[nn.Module], bool]) -> None:
-    """Look for DDP wrappers with a global forward pre-hook that calls ``inspect(module)`` until that returns True.
+    """Install a global forward pre-hook that calls ``inspect(module)``, which finds and handles DDP wrappers.
 
-    The search resumes whenever a DDP module is created, and ends with the first optimizer step on any of ``params``.
+    A True result pauses the hook until a new DDP module is created. An optimizer step on ``params`` ends the search.
     """
     _SEARCHES.append(_Search(params, inspect))
     _SEARCHES[-1].resume()

@@ -39,8 +39,8 @@ def accepts_flat_params(rule: Rule) -> bool:
 def check_not_flattened(rule: Rule, names: Mapping[Tensor, str], unassigned: Collection[Tensor]) -> None:
     """Raise InputError if FSDP1 has flattened a parameter whose original shape the optimizer ``rule`` needs.
 
-    Only the parameters in ``unassigned`` need their shapes: the user did not specify whether they are weight matrices,
-    which decides their optimizer and weight decay. ``names`` maps every parameter to its name.
+    Weight matrices get their own optimizer and weight decay. The user did not classify the ``unassigned`` parameters,
+    so only their shapes show which ones are matrices.
     """
     managed = [param for param in names if getattr(param, "_fsdp_flattened", False)]
     # Without sharding, use_orig_params keeps the shapes.

@@ -138,7 +138,7 @@ class AdamW(AdamWBase):
 
     Here x is the parameter, g its gradient and t the step.
 
-    Bytes: None; the update is elementwise.
+    Bytes: None are communicated; the update is elementwise.
 
     Deviations: b2 defaults to 0.95, as is usual for language models, instead of PyTorch's 0.999.
 
@@ -156,7 +156,7 @@ class AdamW(AdamWBase):
 
 
 class _PendingMoments(NamedTuple):
-    """A deferred in-place AdamW step: the gradients and bias corrections with which ``apply`` updates the weights."""
+    """The saved inputs of an AdamW step. A later call to ``apply`` updates the moments and the weights in place."""
 
     rule: AdamWBase
     stack: Stack

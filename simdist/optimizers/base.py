@@ -105,8 +105,8 @@ class Rule(Settings, ABC):
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
         """Return default hyperparameters for a dry run (``simdist plan``), except those the user set (``given``).
 
-        The learning rate is a placeholder, since it affects neither bytes nor time. Subclasses add typical values for
-        settings that do affect them, and the dry run reports those values.
+        The learning rate is a placeholder, since it affects neither communication volume nor step time. Subclasses add
+        typical values for settings that affect these costs. The dry run reports those values.
         """
         lr = cls.model_fields["lr"]
         return {"lr": 1e-3} if lr.is_required() and "lr" not in given else {}
@@ -118,12 +118,12 @@ class Rule(Settings, ABC):
 
     @property
     def cycle(self) -> int:
-        """The number of steps after which the optimizer's collectives repeat: 10 if it all-reduces every 10th step."""
+        """The period, in steps, of the optimizer's communication pattern: 10 for an all-reduce on every 10th step."""
         return 1
 
     @property
     def step_pattern(self) -> StepPattern:
-        """The period and warmup, in steps, with which the optimizer's operations repeat; used to extrapolate costs."""
+        """The period of the optimizer's operations and the number of irregular first steps, for extrapolating costs."""
         return StepPattern(self.cycle)
 
     @property
@@ -144,19 +144,19 @@ class Rule(Settings, ABC):
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
-        """Return the number by which the size of a batch of same-shape parameters must be divisible.
+        """Return k such that each batch of same-shape parameters is padded to a multiple of k with all-zero tensors.
 
-        For example, it is 8 if 8 ranks divide the matrices evenly. Batches are padded to that with zero tensors.
+        For example, k is 8 if 8 ranks must each get equally many matrices.
         """
         return 1
 
     def count_smallest_batch(self, stack: Stack) -> int:
         """Return how many of the same-shape parameters in ``stack`` must have gradients before their update can start.
 
-        A smaller number lets more of the update overlap with backward (``overlap.policy: dataflow``, or ``buckets`` in
-        ``simdist.optim``). By default, an elementwise optimizer needs 1, and one that picks message sizes or FLOPs from
-        tensor values needs all. Any other needs k if it divides the matrices among k ranks. For a user's subclass,
-        simdist checks this default by running the optimizer on test inputs.
+        A smaller number lets more of the update overlap with backward, if such overlap is enabled. The default is 1 for
+        an elementwise optimizer, and k for an optimizer that divides the matrices among k ranks. An optimizer with
+        data-dependent message sizes or FLOPs waits for all parameters. For a user's subclass, simdist checks the
+        default on test inputs.
         """
         if self.elementwise:
             return 1
@@ -172,24 +172,24 @@ class Rule(Settings, ABC):
     def supports_shard_dim(self, shape: tuple[int, ...], dim: int) -> bool:
         """Return whether a parameter of this shape may be sharded along ``dim`` instead of dimension 0.
 
-        Shards are permuted before the optimizer gets them. An elementwise optimizer gets ``dim`` moved to the front. A
-        matrix optimizer supports only the row dimension, e.g. 1 in ``[experts, rows, cols]``.
+        An elementwise optimizer supports any ``dim``, and receives ``shard.movedim(dim, 0)``. A matrix optimizer
+        supports only the row dimension, e.g. 1 in ``[experts, rows, cols]``.
         """
         return self.elementwise or (self.by_matrix and dim == len(shape) - 2)
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        """How the optimizer updates a matrix that tensor parallelism has sliced, in dry runs on meta tensors.
+        """The strategy for updating a tensor-parallel matrix. Only dry runs on meta tensors support tensor parallelism.
 
-        ``owners``: one rank collects the slices and updates the whole matrix. ``factors``: the slices stay in place and
-        ranks exchange low-rank factors. None: each rank updates its slice alone, which needs an elementwise optimizer.
+        The value ``"owners"`` means that one rank gathers and updates the whole matrix. ``"factors"`` means that ranks
+        exchange only low-rank factors. None means that each rank updates its own slice (elementwise optimizers only).
         """
         return None
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         """Return whether the optimizer replaces the data-parallel gradient all-reduce for a parameter of this shape.
 
-        If True, :meth:`update` gets each replica's own gradient and must communicate itself, e.g. low-rank factors.
+        If True, :meth:`update` gets each replica's own gradient and is responsible for keeping the replicas in sync.
         """
         return False
 
@@ -198,9 +198,10 @@ class Rule(Settings, ABC):
         return self
 
     def suited(self, shape: tuple[int, ...]) -> Rule:
-        """Return the optimizer to use for a parameter of this unsharded shape; by default ``self``.
+        """Return ``self``, or a fallback optimizer if this optimizer cannot update a parameter of this full shape.
 
-        Override it to hand unsupported shapes to another optimizer. It is called on the result of :meth:`rule_for`.
+        simdist first picks an optimizer by the parameter's kind (e.g. embedding), then calls that optimizer's
+        ``suited``.
         """
         return self
 
@@ -213,7 +214,7 @@ class Rule(Settings, ABC):
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
         """Return the initial optimizer state, a NamedTuple of tensors, for the stacked same-shape parameters ``x``.
 
-        The tensors may omit the leading dimensions of ``x`` that index workers.
+        If several ranks are simulated in one tensor, ``x`` has extra leading dimensions. The state may omit those.
         """
 
     @property
@@ -222,18 +223,17 @@ class Rule(Settings, ABC):
         return False
 
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
-        """Compute what depends on all parameters, such as a global gradient norm, before any of them is updated.
+        """Compute statistics over all parameters, such as a global gradient norm, before any parameter is updated.
 
-        ``inputs`` has one item per stack of same-shape parameters. Returns the optimizer state to update each with.
+        Returns one optimizer state per item of ``inputs``. Store the statistics in these states for :meth:`update`.
         """
         return [one.state for one in inputs]
 
     async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
         """Compute what an optimizer step needs from the loss or its Hessian, before any parameter is updated.
 
-        Each item of ``inputs`` has the weights, gradients and optimizer state of one group of same-shape parameters.
-        Returns one state per group, which :meth:`update` then receives. Called instead of :meth:`prepare_step` if the
-        class sets :attr:`needs_closure`.
+        Returns one optimizer state per item of ``inputs``, which :meth:`update` then receives. Called instead of
+        :meth:`prepare_step` if the class sets :attr:`needs_closure`.
         """
         return await self.prepare_step(inputs, worker)
 
@@ -268,11 +268,11 @@ class Rule(Settings, ABC):
         """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
 
         Args:
-            grads: One read-only gradient shard per parameter, ``[k, rows, ...]``. k is 1 unless each parameter is
-                itself a batch of k matrices, such as MoE experts.
+            grads: One read-only gradient shard for each parameter in the group ``stack``, ``[k, rows, ...]``. k is 1
+                unless each parameter is itself a batch of k matrices, such as MoE experts.
             keeps_state: If True, do not modify ``state`` before the returned object's ``apply`` is called.
-            guess: Takes a condition tensor and its usual value, and returns the branch to take without synchronizing
-                with the device. After a wrong guess, the caller calls ``correct`` on the returned object.
+            guess: Avoids a device sync in data-dependent code: write ``if guess(flag, likely_value)`` for
+                ``if flag.item()``. After a wrong guess, the caller calls ``correct`` on the returned object.
         """
         raise TypeError(f"{self.name} has no in-place step")
 
@@ -293,7 +293,8 @@ class Rule(Settings, ABC):
     def allow_external_updates(self, shards: int) -> Rule:
         """Return a version of this optimizer that lets other code, such as local SGD, overwrite weights between steps.
 
-        ``shards`` is the FSDP group size. Raises InputError if the optimizer's own copy of the weights would undo that.
+        Some optimizers keep master weights, which would overwrite such changes. An optimizer that cannot avoid this
+        raises InputError. ``shards`` is the FSDP group size.
         """
         return self
 
@@ -312,10 +313,10 @@ class Rule(Settings, ABC):
         return None
 
     def describe_moments(self) -> Mapping[str, MomentOrder]:
-        """Map the optimizer state's field names to 1 (first moment) or 2 (second moment), so replicas can average them.
+        """Declare which fields of the optimizer state are moments, so that replicas can average those tensors.
 
-        Each is a tensor ``[..., parameters, rows, ...]``. Leave out a moment that the settings disable. Names that the
-        state lacks are skipped, and the default lists the usual ones, such as ``momentum`` and ``exp_avg_sq``.
+        Maps each field name to 1 (first moment) or 2 (second moment). A field must stack one shard per parameter. Omit
+        disabled moments. The base method lists common names like ``exp_avg_sq``; names not in the state are ignored.
         """
         return USUAL_MOMENTS
 
@@ -347,31 +348,31 @@ class Rule(Settings, ABC):
     def bound_moments(self, state: Any) -> Any:
         """Return the optimizer ``state`` with its first moment m clamped so that ``m / sqrt(v)`` cannot blow up.
 
-        Called after the moments were averaged or modified outside the optimizer. Override it for Adam-like updates. It
-        must not change a state that training has produced, or the mean of such states.
+        Adam-like optimizers override this method to guard against outside changes to the moments, such as lossy
+        averaging. The clamp must be a no-op on states from normal training, and on their exact mean.
         """
         return state
 
     # -- resuming on another mesh -------------------------------------------------------------------------------------
 
     def orient(self, stack: Stack) -> Stack:
-        """Return ``stack``, the metadata of a batch of weight matrices, transposed if the optimizer transposes them."""
+        """Return the shape metadata ``stack``, with rows and columns swapped if the optimizer works on ``weight.T``."""
         return stack
 
     def describe_state(self) -> dict[str, StateLayout]:
         """Map optimizer state field names to their sharding, so that a checkpoint can resume at another world size.
 
-        A listed field must be a tensor that stacks the states of same-shape parameters, e.g. ``[parameters, rows,
-        cols]`` for momentum. The sharding of an unlisted field is inferred from its shape. If it has as many rows as
-        the parameter's shard, it is taken to be sharded (``"rows"``), and otherwise replicated (``"shared"``).
+        The main values are ``"rows"`` (sharded like the parameter) and ``"shared"`` (replicated). A listed field must
+        be a tensor that stacks the states of same-shape parameters, e.g. ``[parameters, rows, cols]``. An unlisted
+        field counts as sharded if its row count equals that of the parameter's shard, and otherwise as replicated.
         """
         return {}
 
     def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
         """Convert a checkpoint's unsharded optimizer states, by parameter name, for a run with different sharding.
 
-        ``old`` and ``new`` describe the parameters in the saved and the resumed run, after :meth:`orient`; for example,
-        only one may be transposed. ``seed`` is for state that must be redrawn. By default, nothing changes.
+        ``old`` and ``new`` describe the parameters in the saved and the resumed run. For example, the optimizer may
+        work on ``weight`` in one run and on ``weight.T`` in the other. ``seed`` is for redrawing random state.
         """
         return states
 

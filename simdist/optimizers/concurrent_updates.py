@@ -19,9 +19,9 @@ async def update_together(
 ) -> list[Any]:
     """Run ``updates``, one optimizer step per parameter group in ``assignments``, concurrently; return the results.
 
-    ``at_once`` limits how many steps run at a time. A group whose matrices do not divide evenly among ranks can need
-    extra collectives, and so fall behind the others. In that case, if ``at_once`` is None, each collective between
-    replicas is held until every group has reached one. They are then issued together, so their latency is paid once.
+    ``at_once`` limits how many steps run at a time. If a group's matrices do not divide evenly among ranks, the
+    leftover matrices can need extra collectives that delay the group. Without ``at_once``, all groups then wait for
+    each other before each cross-replica collective. Issuing these collectives together pays their latency only once.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

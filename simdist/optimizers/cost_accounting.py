@@ -23,8 +23,8 @@ from simdist.program.purity_checks import check_purity, isolate_inputs
 async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
     """Add the FLOPs and memory traffic in ``costs`` to ``worker``'s simulated time, under the label ``what``.
 
-    ``dtype`` is that of the operands. For compression work, ``compressed`` is the number of elements compressed, so
-    that the setting ``compute.codec: free`` can exclude the work from the simulated time.
+    ``dtype`` is the dtype in which the work runs. ``compressed`` counts the elements that the work compresses. A
+    nonzero count marks the work as compression, which takes no time under the setting ``compute.codec: free``.
     """
     for cost in costs:
         scope = worker.scope if cost.is_batched or worker.scope is None else replace(worker.scope, is_batched=False)
@@ -49,7 +49,7 @@ async def prepare_updates(
 ) -> list[Any]:
     """Run the optimizers' work that spans all parameters or needs the loss, such as a global gradient norm.
 
-    The sequences have one item per parameter group in ``assignments``. Returns the optimizer state to update each with.
+    Each sequence has one item per parameter group. Returns the groups' optimizer states, with the results stored there.
     """
     prepared = list(states)
     for rule in dict.fromkeys(a.rule for a in assignments if a.rule.couples_stacks or a.rule.needs_closure):
@@ -73,10 +73,10 @@ async def prepare_updates(
 def select_donation(
     donation: Donation | None, a: Assignment, grad: Tensor, reached: Mapping[str, Tensor]
 ) -> Donation | None:
-    """Return ``donation``, a permission to overwrite weights, if group ``a`` should be updated in place; else None.
+    """Decide whether to update the parameter group ``a`` in place; return the permission ``donation`` if so, else None.
 
-    It should if its gradient ``grad`` is a large CPU tensor and all of its parameters got a gradient, since the update
-    cannot be undone. ``reached`` says by name whether a parameter got one, and is empty if all always do.
+    ``grad`` must be a large CPU tensor. Every parameter must have a gradient, since the update cannot be undone.
+    ``reached[name]`` is whether a parameter has a gradient. An empty ``reached`` means that no parameter is unused.
     """
     return donation if has_blocks(grad) and all(reached[name].all() for name in a.parameters if reached) else None
 
@@ -86,12 +86,12 @@ async def apply_update(
 ) -> tuple[Tensor, Any]:
     """Take an optimizer step on the parameter group ``a``, and record its elementwise cost as one fused kernel.
 
-    ``x`` is the group's stacked parameter shards. Returns the new ``x`` and state. With a ``donation`` (permission to
-    update in place), ``x``, ``grad`` and ``state`` may be overwritten. Otherwise, modifying them or using torch's
-    global RNG raises ProgramError (see :func:`simdist.program.purity_checks.check_purity`).
+    ``x`` is the group's stacked parameter shards. Returns the new ``x`` and state. ``donation`` permits an in-place
+    step, which may overwrite ``x``, ``grad`` and ``state``. An out-of-place step raises ProgramError if it modifies
+    these inputs or uses torch's global RNG. In-place steps are not checked.
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
-    Padding is excluded. The optimizer records any compute beyond its per-element FLOPs (:attr:`Rule.operations`).
+    All-zero tensors that pad the group are not counted. The optimizer must record other work, such as matmuls, itself.
     """
     if stays_in_replica(a.rule, a.placement):
         worker = worker.within("shards")

@@ -18,14 +18,14 @@ class LearningRate(Settings):
         shape: schedule after the warmup. ``step`` multiplies the rate by ``gamma`` at each of the ``milestones``.
         final: fraction of the peak rate at the end of the decay. It is reached just after the last step, so the last
             step still updates the parameters with ``final=0``.
-        decay_fraction: fraction of ``steps``, rounded to whole steps, over which the rate decays at the end of the run;
-            it stays at the peak until then (warmup-stable-decay; microsoft/dion uses ``linear`` with 0.2). Null starts
-            the decay right after the warmup, and it never starts earlier.
+        decay_fraction: final fraction of the run over which the rate decays, rounded to whole steps. The rate stays at
+            the peak until then (warmup-stable-decay; microsoft/dion uses ``linear`` with 0.2). Null starts the decay
+            right after the warmup. The decay never overlaps the warmup.
         milestones: numbers of completed steps after which ``shape: step`` lowers the rate, as in ``MultiStepLR``.
         gamma: factor by which the rate is multiplied at each milestone.
         scaling: how the peak rate follows the batch size. With k times ``reference_batch`` examples per optimizer step,
-            it is ``k lr`` (``linear``; Goyal et al., arXiv 1706.02677) or ``sqrt(k) lr`` (``sqrt``). The batch is that
-            of the whole mesh under ``every_step``, and of one replica if replicas take local steps.
+            it is ``k lr`` (``linear``; Goyal et al., arXiv 1706.02677) or ``sqrt(k) lr`` (``sqrt``). Synchronous
+            training counts the global batch. Methods with local steps, such as local SGD, count one replica's batch.
         reference_batch: number of examples per step for which the optimizer's ``lr`` is meant; needed for ``scaling``.
         warmup_from: where the warmup starts: near ``zero``, or at the ``unscaled`` rate ``lr``, from which it moves
             linearly to reach the scaled rate after ``warmup`` steps (the gradual warmup of Goyal et al.).

@@ -1,8 +1,7 @@
 """Orth-Dion (arXiv 2605.16341): Dion with both factors orthonormal, so each update has operator norm one.
 
-This module holds only the settings. The step is shared with Dion and lives in
-:mod:`simdist.optimizers.low_rank.power_iteration`, whose comments use the step numbers below. Start reading there, at
-:meth:`LowRankOptimizer._step`.
+This module holds only the settings. The algorithm is shared with Dion. Start reading at :meth:`LowRankOptimizer._step`
+in :mod:`simdist.optimizers.low_rank.power_iteration`, whose comments use the numbers below.
 
 The optimizer updates a stack of c weight matrices X of shape m x n at rank r. The mesh has two axes: F ``shards``
 (FSDP), each holding rows = ceil(m / F) rows of every matrix, and ``replicas`` (data parallel). Shapes are per worker:
@@ -12,7 +11,7 @@ The optimizer updates a stack of c weight matrices X of shape m x n at rank r. T
     R  error-feedback residual    [c, rows, n]   state.buffer, initially zero
     V  warm-start basis           [c, rows, r]   state.basis, initially an orthonormalized Gaussian
 
-One step, with the default settings:
+By default, an update has these steps. ``scale`` multiplies the learning rate, and ``beta`` decays the residual:
 
 1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
 2. ``P = M^T V``, ``[c, n, r]``. In :func:`compute_left_factor`.
@@ -31,8 +30,8 @@ One step, with the default settings:
 
 The replica all-reduces in steps 2 and 4 replace the gradient all-reduce. They run only if the factors are smaller than
 the gradient, ``(m + n) r < m n`` (:meth:`LowRankOptimizer.syncs_replicas`); otherwise G arrives averaged over replicas.
-Without sharding (DDP) the replicas are the owners: steps 2 and 3 run over replicas, and step 5 is local. In the ledger,
-steps 2 and 3 appear as part ``P``, step 4 as ``W`` and step 5 as ``gram``.
+Without sharding (DDP) the replicas are the owners: steps 2 and 3 run over replicas, and step 5 is local. The
+communication log names the transfers ``P`` (steps 2 and 3), ``W`` (step 4) and ``gram`` (step 5).
 """
 
 from __future__ import annotations
@@ -58,21 +57,20 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     """Orth-Dion: low-rank updates with two orthonormal factors and error feedback (arXiv 2605.16341).
 
     Applies to hidden-layer weight matrices. Each step adds the error-feedback residual R to the gradient, giving M, and
-    approximates M as ``W U^T`` with orthonormal U. The weights move along ``Vbar U^T``, where Vbar is W
-    orthonormalized. Settings call U the left factor and W the right, as in ``M^T = U W^T``. There are two conventions
-    for updating R:
+    approximates ``M^T`` as ``U W^T``. The left factor U is orthonormal. Orthonormalizing the right factor W gives Vbar.
+    The weights move along ``Vbar U^T``. There are two conventions for updating R:
 
     - ``"paper"``: ``R <- beta (M - W U^T)``. Beta 1 keeps the entire approximation error; 0 disables error feedback.
     - ``"code"``: ``R <- M - beta W U^T``. Beta 1 removes the entire approximation; 0 removes nothing. Dion's momentum
-      corresponds to ``beta = 1 - mu``.
+      coefficient mu corresponds to ``beta = 1 - mu``.
 
     They agree only at beta 1, the default. For the published language models, the convention, beta, the update scale
     and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects how Vbar is computed, and
     ``diagnostics.every`` records the update's spectral norm as ``nu``.
 
     Bytes: As for ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2``
-    scalars at rank r, for each of the ``gram_passes``. ``simdist/optimizers/low_rank/right_factor.py`` covers the other
-    right factors.
+    scalars at rank r, once per Cholesky QR (two by default). ``simdist/optimizers/low_rank/right_factor.py`` covers the
+    other ways to compute Vbar.
 
     Deviations: The QR's signs are made positive, because training fails with the arbitrary signs of the authors' code
     (``right_factor: qr_raw``). U has one row per matrix column on every mesh, because the paper's models were trained
@@ -86,9 +84,9 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
         error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
-        form: a preset. ``paper`` keeps all defaults. ``momentum`` changes three, to ``error_feedback: code``,
-            ``beta: 0.5`` and ``scale: spectral``. At that scale, it trains small models better than the ``paper`` error
-            feedback does (docs/findings.md).
+        form: a preset. ``paper`` keeps all defaults. ``momentum`` sets ``error_feedback: code``, ``beta: 0.5`` and
+            ``scale: spectral``. With spectral scaling in both runs, this preset trains small models better than the
+            ``paper`` error feedback does (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"

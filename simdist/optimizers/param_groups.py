@@ -41,16 +41,14 @@ _MAPPED_STACK_BYTES = 32 * 2**20
 # For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Assignment:
-    """A group of same-shape parameters and the (main or auxiliary) optimizer that updates them.
+    """A group of same-shape parameters and the optimizer (``rule``) that updates them.
 
     Attributes:
         parameters: parameter names.
         shape: shape of one parameter, with the sharded dimension first.
         stack: shape and padding of the tensor into which the parameters are stacked for the optimizer ``rule``.
-        whole: whether each shard holds its own full matrices. This is the case for a parameter with more than two
-            dimensions that is sharded along its first.
-        by_rows: whether each parameter is a batch of matrices that are sharded by rows, so that its shard is ``[rows,
-            *batch, columns]``.
+        whole: whether each rank holds whole matrices, as when ``[experts, m, n]`` is sharded along dimension 0.
+        by_rows: whether a parameter like ``[experts, m, n]`` is sharded along m. A shard is ``[rows, experts, n]``.
         _placement: how tensor and expert parallelism divide each parameter.
         _slices: the layout of the tensor-parallel slices from which the stack is assembled, or None if the optimizer
             updates the parameters in their stored layout.
@@ -67,11 +65,11 @@ class Assignment:
 
     @property
     def placement(self) -> Placement:
-        """How tensor and expert parallelism split each parameter of the group: number of parts and split dimension."""
+        """How tensor and expert parallelism split each of ``self.parameters``: number of parts and split dimension."""
         return self._placement
 
     def worker(self, worker: Worker) -> Worker:
-        """Return ``worker``, a rank's handle for collectives, with its FSDP group cut to the ranks that share a matrix.
+        """Return a view of ``worker`` whose FSDP group has only the ranks over which one weight matrix is sharded.
 
         Expert parallelism shards a matrix over fewer ranks. If each rank holds whole matrices, the group has size 1.
         """
@@ -83,10 +81,10 @@ class Assignment:
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
-        """Stack this rank's shards of these parameters (``local``, by name) into one tensor for the optimizer.
+        """Stack this rank's shards of ``self.parameters`` (``local``, by name) into one tensor for the optimizer.
 
-        The result is ``[parameters, *shard]``, with all-zero entries appended up to ``self.stack.count``. If several
-        ranks are simulated in one tensor, the dimensions that index them stay in front.
+        The result is ``[parameters, *shard]``, padded with all-zero shards to the batch size that the optimizer needs.
+        If several ranks are simulated in one tensor, the dimensions that index them stay in front.
         """
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
@@ -103,11 +101,11 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Allocate a zero tensor to stack these parameters' gradients in, using mmap so that unwritten pages are free.
+        """Allocate a zero tensor for the stacked gradients of ``self.parameters``, with mmap so unused pages are free.
 
-        ``like`` is one gradient for several simulated ranks, ``[*ranks, *shard]``; the result is
-        ``[*ranks, parameters, *shard]``. Returns None if ``like`` is not a plain CPU tensor or has no rank dimensions,
-        if the gradients total under 32 MiB, or if the optimizer needs them in another shape.
+        ``like`` holds one parameter's gradient on all simulated ranks, ``[*mesh_dims, *shard]``. The result is
+        ``[*mesh_dims, parameters, *shard]``. Returns None if ``like`` is not a plain CPU tensor or has no mesh
+        dimensions, if the gradients total under 32 MiB, or if the optimizer needs them in another shape.
         """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -140,8 +138,8 @@ def restore_unused_params(
 
     ``reached`` maps each name to a bool tensor: whether the parameter got a gradient. ``before``, ``after`` and the
     result are pairs of (shards stacked over the group's parameters, optimizer state). As in PyTorch, a parameter whose
-    ``grad`` is None gets no weight decay, momentum update or step count. The state of a wrapped torch optimizer cannot
-    be split by parameter, so its step with a zero gradient is kept.
+    ``grad`` is None gets no weight decay, momentum update or step count. Nothing is undone if the group uses a
+    ``torch.optim`` optimizer, because simdist cannot split that optimizer's state by parameter.
     """
     x, state = before
     new, new_state = after
@@ -156,9 +154,9 @@ def restore_unused_params(
 
 
 def _select_updated(moves: Tensor, before: Any, after: Any) -> Any:
-    """Return ``torch.where(moves, after, before)`` for stacked weights or, recursively, their optimizer state.
+    """Return a batch of weights or optimizer states, with the optimizer step undone for some of the parameters.
 
-    ``moves`` has one flag per stacked parameter. State that the parameters share is always taken from ``after``.
+    Parameter i takes ``after`` if ``moves[..., i]`` is True, and otherwise ``before``. Shared state takes ``after``.
     """
     if isinstance(after, tuple):
         parts = [_select_updated(moves, old, new) for old, new in zip(before, after, strict=True)]
@@ -178,16 +176,16 @@ def stacks(
     batched: bool = False,
     shard_dims: Mapping[str, int] | None = None,
 ) -> tuple[Assignment, ...]:
-    """Group parameters into stacks (same-shape batches that are updated together), ordered by first appearance.
+    """Group parameters into batches that are updated together; return one item per batch, by first appearance.
 
-    The parameters in a stack share their shape, optimizer, weight decay and whether they are hidden-layer matrices.
+    A batch has one shape, one optimizer and one weight decay. Hidden-layer matrices never mix with other parameters.
     Raises InputError if the optimizer ``rule`` does not support a parameter's shape.
 
     Args:
         decay_of: returns a parameter's weight decay, or None for the default, which decays only hidden-layer matrices.
         skips: whether a step can leave a parameter without a gradient, so that each needs its own step count.
-        batched: split same-shape matrices into stacks with one matrix per rank, as Dion does in microsoft/dion
-            (``create_param_batches``). Otherwise they form one stack, like the "megabatch" of its other optimizers.
+        batched: limit each batch of matrices to one matrix per rank, like ``create_param_batches`` in microsoft/dion.
+            Otherwise a batch has no size limit.
         shard_dims: the sharded dimension by parameter name, where it is not 0.
     """
     groups: dict[tuple[Rule, tuple[int, ...], float, bool, int, Placement], list[str]] = {}
@@ -219,8 +217,8 @@ def stacks(
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
     """Return whether each data-parallel replica computes a parameter's whole optimizer update redundantly.
 
-    Usually, replicas may divide the matrices to orthonormalize among themselves. They do not if ``placement`` is
-    tensor- or expert-parallel and the optimizer ``rule`` works on whole matrices, as Muon does.
+    True for a tensor- or expert-parallel ``placement`` if the optimizer ``rule`` gathers whole matrices, as Muon does.
+    In other cases, the replicas may share the work of orthonormalization.
     """
     return placement != UNSPLIT and rule.tensor_form == "owners"
 
@@ -233,7 +231,7 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
 def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
     """Return how many parameters to update at once so that each rank gets one whole matrix to orthonormalize.
 
-    One parameter of ``shape``, sharded on ``dim``, can hold several matrices: 8 ranks need only 2 with 4 experts each.
+    For example, 8 ranks need 8 ordinary weights, but only 2 parameters that each hold the matrices of 4 experts.
     """
     if placement.tensor > 1:
         return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
@@ -290,9 +288,10 @@ def _assignment(
 
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
-    """Return a copy of parameter group ``a`` with the matrix shape and count to update under tensor parallelism.
+    """Return a copy of the parameter group ``a`` that describes the optimizer's input under tensor parallelism.
 
-    ``shape`` is a parameter's shape before tensor parallelism slices it, and ``dim`` is the dimension that FSDP shards.
+    With T tensor-parallel ranks, each rank updates either 1/T of the matrices (Muon) or a slice of every matrix (Dion).
+    ``shape`` is a parameter's shape before slicing, and ``dim`` is the dimension that FSDP shards.
     """
     form = a.rule.tensor_form
     assert form is not None

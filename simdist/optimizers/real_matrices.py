@@ -29,9 +29,10 @@ def count_sent_matrices(stack: Stack, worker: Worker) -> int:
 async def average_matrices(
     stack: Stack, x: Tensor, worker: Worker, part: str, wire: Wire | None = None, dim: int = -3
 ) -> Tensor:
-    """Average the matrices stacked along ``dim`` of ``x`` over replicas, by default without sending zero padding.
+    """Average the batch of matrices ``x`` over replicas. ``dim`` is the batch dimension.
 
-    ``stack`` specifies which matrices are padding. ``part`` names the transfer in logs; ``wire`` selects its encoding.
+    All-zero matrices that pad the batch are sent only if the setting ``mesh.send_padding`` is on. ``part`` is the
+    all-reduce's name in the communication log. ``wire`` selects how the data is encoded.
     """
     sent = x.narrow(dim, 0, count_sent_matrices(stack, worker))
     return pad_batch(await worker.mesh.replicas.mean(sent, part=part, wire=wire), dim, stack.count)
@@ -40,10 +41,10 @@ async def average_matrices(
 async def average_products(
     stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
 ) -> Tensor:
-    """Return the mean over replicas of the batched matmul ``multiply(*operands)``; log the all-reduce as ``part``.
+    """Return the mean over replicas of the batched matmul ``multiply(*operands)``, computed lazily to save memory.
 
-    ``stack`` specifies which matrices are zero padding, which by default is not sent. To save memory, the simulator may
-    run the matmul for only a few ranks at a time.
+    All-zero matrices that pad the batch are sent only if the setting ``mesh.send_padding`` is on. ``part`` is the
+    all-reduce's name in the communication log.
     """
     count = count_sent_matrices(stack, worker)
     products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)

@@ -69,7 +69,7 @@ class SpectralOptimizer(Rule, ABC):
     @model_validator(mode="before")
     @classmethod
     def _fill_auxiliary_defaults(cls, given: Any) -> Any:
-        """Return the raw settings ``given``, with defaults for keys missing from ``auxiliary``, the AdamW settings."""
+        """Return the config ``given`` with default AdamW settings added for keys that ``given["auxiliary"]`` lacks."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             if _selects_sgd(given["auxiliary"]):
                 return given

@@ -21,11 +21,11 @@ class Stack:
         names: names of the parameters, in stack order.
         shape: unsharded shape of one parameter.
         rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards have padding rows that stay zero.
-        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which are sent between shards
-            but by default not between replicas.
+        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies that let ranks divide the stack
+            evenly. Dummies are sent between shards, but by default not between replicas.
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.
-        keys: ``names`` followed by None for each dummy. The exception is a parameter like ``[experts, m, n]``, whose
-            shards are whole matrices: ``keys`` then lists the ``count`` entries of every FSDP rank in turn.
+        keys: ``names`` followed by None for each dummy. If FSDP ranks hold different matrices, such as MoE experts,
+            each rank has its own such list. ``keys`` then concatenates the lists in rank order.
         title: the name under which the stack's transfers are logged.
         skips: whether individual parameters can skip steps and so need their own step counts (:meth:`counter`).
         turned: whether this stack describes transposed matrices (:meth:`transposed`).
@@ -48,7 +48,7 @@ class Stack:
     def of(
         cls, names: Sequence[str], shape: tuple[int, ...], rows: int, count: int, mesh: MeshShape, decay: float
     ) -> Stack:
-        """Build the description of a batch of ``count`` tensors: the parameters ``names``, then all-zero padding.
+        """Describe a batch of the parameters ``names``. Extra all-zero tensors pad the batch to length ``count``.
 
         ``shape`` is one parameter's unsharded shape, ``rows`` its rows per FSDP rank and ``decay`` its weight decay.
         """
@@ -67,9 +67,9 @@ class Stack:
         return self.count * self.rows * math.prod(self.shape[1:]) // self._slices
 
     def counter(self, x: Tensor) -> Tensor:
-        """Return an optimizer step count of zero: a scalar, or one per stacked parameter if each can skip steps.
+        """Return a new optimizer step counter, set to zero. The counter is normally a scalar.
 
-        Per-parameter counters have shape ``[..., count, 1, ...]`` and broadcast against the parameters ``x``.
+        If unused parameters can skip steps, it has one element per parameter and broadcasts against the weights ``x``.
         """
         if not self.skips:
             return torch.zeros((), dtype=torch.float64)
@@ -78,15 +78,15 @@ class Stack:
 
     @property
     def padding(self) -> float:
-        """The fraction of the batch's entries that are all-zero dummies: 0.25 for 3 parameters padded to 4."""
+        """The fraction of the stacked tensors that are padding: 0.25 for 3 parameters and 1 extra all-zero tensor."""
         return self.keys.count(None) / len(self.keys)
 
     def per_matrix(self, like: Tensor, worker: Worker, make: Callable[[str], Tensor]) -> Tensor:
-        """Call ``make(name)`` for each of the stacked weight matrices and stack the results, with zeros for padding.
+        """Build per-matrix optimizer state: call ``make(name)`` for each weight matrix, and stack the tensors.
 
-        Use it for random state that is seeded by name, which is then the same at any world size. The result is ``[...,
-        matrices, *result shape]``; its leading dimensions broadcast against those of ``like``, ``[..., matrices, rows,
-        cols]``. If ranks hold different matrices (e.g. experts), only those of ``worker`` are returned.
+        Seeding ``make`` by name gives the same random state at any world size. The result's batch dimensions broadcast
+        against those of ``like``, ``[..., matrices, rows, cols]``. Extra matrices that only pad the batch get zeros. If
+        ranks hold different matrices (e.g. experts), the result covers only the matrices of ``worker``.
         """
         names = [key for key in self.keys if key is not None]
         # Meta tensors have no values, so one matrix represents all of them.

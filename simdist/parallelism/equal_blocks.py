@@ -15,12 +15,11 @@ T = TypeVar("T")
 
 
 def share_between_blocks(worker: Worker, function: Function) -> Function:
-    """Return ``function`` memoized by argument shapes in a dry run on meta tensors, and unchanged in real training.
+    """Memoize ``function`` so that identical layers share one call in a dry run on meta tensors; otherwise a no-op.
 
-    This lets identical layers share one call; ``worker`` holds the cache. The first argument of ``function`` must list
-    the layouts of a layer's parameters. Its second argument and its result are each a tensor, or a dict of tensors by
-    parameter name. Keyword arguments are part of the cache key. Further positional arguments are not, so they must not
-    affect the result's shapes.
+    The call is ``function(pieces, tensors, *args, **kwargs)``. ``pieces`` has the shape and sharding of a layer's
+    parameters. ``tensors`` and the result are each a tensor, or a dict of tensors by parameter name. The cache key has
+    the shapes in ``pieces`` and ``tensors``, and ``kwargs``. ``args`` must not affect the result's shapes.
     """
     results = worker.ops.block_results
     if results is None:
@@ -44,10 +43,10 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
 async def share_requests(
     worker: Worker, pieces: Sequence[Piece], key: Hashable, inputs: Any, run: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
-    """Return ``await run()``; in a dry run on meta tensors, replay the collectives and result of an identical layer.
+    """Return ``await run()``, where ``run`` processes one layer. Dry runs on meta tensors cache and replay the call.
 
-    ``pieces`` describe the sharded parameters that ``run`` works on. The cache key is their shapes, ``key`` and the
-    shapes of ``inputs`` (tensors in nested lists). Keep parameter names out of ``key``, ``inputs`` and the result.
+    A later layer reuses the collectives and result if its ``key``, parameter shapes (``pieces``) and ``inputs`` shapes
+    match. ``inputs`` has tensors in nested lists. Keep parameter names out of ``key``, ``inputs`` and the result.
     """
     results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)

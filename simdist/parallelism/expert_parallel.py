@@ -36,7 +36,10 @@ async def exchange_tokens(job: Job, segment: SegmentPass) -> None:
 
 
 async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
-    """Simulate the MoE all-to-alls of ``segment``, a part of one FSDP unit's backward, including recomputation."""
+    """Simulate the MoE all-to-alls of ``segment``, a part of one FSDP unit's backward pass.
+
+    With activation checkpointing, a non-root unit first repeats its forward all-to-alls.
+    """
     recomputed = () if job.activation_checkpointing == "none" or segment.unit.root else _FORWARD_PARTS
     await _issue(job, segment, EXPERT_BACKWARD, (*recomputed, "combine", "dispatch"))
 

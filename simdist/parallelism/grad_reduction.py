@@ -88,7 +88,7 @@ class Reduction:
     accumulated: Values = field(default_factory=dict)
 
     def compressed(self, axis: str, piece: Piece) -> bool:
-        """Return whether a compressor or aggregator replaces the mean of a parameter's gradient on a mesh axis."""
+        """Return whether parameter ``piece`` uses gradient compression or robust aggregation on this mesh axis."""
         method = self.chosen.select_for_parameter(axis, piece.name, piece.role)
         mesh = piece.placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
@@ -154,9 +154,8 @@ class Reduction:
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
         """Return whether to store every rank's gradients for all buckets, to avoid a second backward pass.
 
-        ``uses[bucket]`` is ``"own"`` if a compressor needs each rank's gradient, which must then be stored. For other
-        buckets, the simulator can store nothing and rerun backward when their sum over ranks is needed. Returns True if
-        storing those too at most doubles the gradients' memory.
+        Buckets marked ``"own"`` in ``uses`` are always stored, e.g. for a compressor. Other buckets can be recomputed
+        by rerunning backward. Returns True if the ``"own"`` buckets already hold at least half of all elements.
         """
         if self.chosen.replicas is None and self.chosen.shards is None:
             return False
@@ -167,9 +166,9 @@ class Reduction:
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
     ) -> PendingReduction:
-        """Reduce-scatter a gradient bucket over FSDP shards; return an async function that averages it over replicas.
+        """Reduce-scatter a gradient bucket over FSDP ranks; return an async function for the all-reduce over replicas.
 
-        ``packed`` has the flattened gradients of the parameters ``buffer``, and ``memories`` the compressors' states.
+        ``buffer`` lists the bucket's parameters. ``packed`` is their flat gradient. ``memories`` has compressor states.
         """
         if self.attack is not None:
             # Padding must stay zero under any attack.
@@ -206,8 +205,8 @@ class Reduction:
     ) -> tuple[Values, CompressionStates]:
         """Average gradient buckets over replicas concurrently; return the mean shards and new compressor states.
 
-        ``crossings`` maps each bucket's parameters to the async function from :meth:`over_shards` that averages it, and
-        must cover all buckets if the aggregator compares full-model gradients. ``memories`` are the old states.
+        ``crossings`` has the result of :meth:`over_shards` for each bucket. ``memories`` has the old compressor states.
+        Pass all buckets at once for a method that compares full-model gradients, such as Krum.
         """
         values: Values = {}
         new: CompressionStates = {}
@@ -227,11 +226,10 @@ class Reduction:
     async def average(
         self, values: Values, memories: CompressionStates, purpose: str, worker: Worker, step: int
     ) -> tuple[Values, CompressionStates]:
-        """Average one tensor per parameter over replicas, with compression; return the means and compressor states.
+        """Average gradients or weight deltas over replicas, with compression; return the means and compressor states.
 
-        ``values`` has this rank's shard of each tensor by parameter name, and ``memories`` the old compressor states.
-        Transfers are logged under ``purpose``, such as ``outer_sync``. As with gradients, a parameter's tensor is left
-        unchanged if its optimizer synchronizes the replicas itself.
+        ``values`` has this rank's shards by parameter name. ``memories`` has the old compressor states. ``purpose``
+        labels the transfers in the log. A shard is returned unchanged if its optimizer (e.g. Dion) does the averaging.
         """
         crossings = {}
         for unit in self.layout.units:
@@ -320,9 +318,9 @@ class Reduction:
     async def _combine(
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Average ``gradients`` over the mesh axis ``axis`` with their compressor; return the means and its new states.
+        """Run one compressor to average ``gradients`` over a mesh axis; return the means and the new compressor states.
 
-        ``before`` has the compressor's old states. All three lists have one item per gradient, in the same order.
+        ``before`` has the old compressor states. States and means are listed in the order of ``gradients``.
         """
         method = self.get_compressor(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
@@ -334,9 +332,9 @@ class Reduction:
         return [piece.zero_padding(means[piece.name], worker) for piece in gradients], after
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
-        """Return a flat mask that is False where a parameter's gradient is FSDP padding, or None if it has none.
+        """Return a flat mask that is False on the FSDP padding of parameter ``piece``, or None if there is no padding.
 
-        It covers all shards if ``axis`` is ``shards``, else this rank's. ``piece`` is the parameter's layout.
+        The mask covers all shards if ``axis`` is ``shards``, and otherwise only this rank's shard.
         """
         shards = piece.count_shards(self.layout.mesh)
         if piece.rows * shards == piece.shape[0]:
@@ -354,7 +352,10 @@ class Reduction:
         return method
 
     def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
-        """Return a compressor's context for reducing parameter ``piece`` on ``axis``: process group, shapes and lr."""
+        """Return a compressor's context for reducing the gradient of parameter ``piece``: process group, shapes and lr.
+
+        If ``like`` is given, the context also has a mask of any FSDP padding, on the device of ``like``.
+        """
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
@@ -364,7 +365,10 @@ class Reduction:
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
-        """Log the norm and the spread over workers of each compressor state (e.g. error residual) in ``memories``."""
+        """Log how far each compressor state in ``memories``, such as an error-feedback residual, differs among workers.
+
+        Logs the norm of the workers' mean, and their RMS distance from the mean relative to that norm.
+        """
         pieces = self.layout.pieces
         for key, state in memories.items():
             axis, _, name = key.partition("/")

@@ -8,11 +8,12 @@ Replica i approximates M_i, its gradient plus its error-feedback residual R_i, a
   really sent: ``R_i <- keep M_i - clear S_i U^T``. S_i is W_i after encoding and decoding, and W is the mean of the
   S_i.
 
-``keep`` and ``clear`` are scalars (see :mod:`simdist.optimizers.low_rank.power_iteration`). With ``keep = 1``, no codec
-loses anything: the mean residual is the sum of all gradients minus ``clear`` times the sum of all ``W U^T``.
+The scalar ``keep`` decays the residual, and ``clear`` scales what is subtracted. With ``keep = 1``, compression error
+is only delayed, never lost: the mean residual is the sum of all gradients minus ``clear`` times the sum of all
+``W U^T``.
 
 A separate residual for W would count the error twice. Subtracting W in place of S_i would let the residuals drift apart
-and the compression error grow throughout training. That happens if the setting ``wire.factors`` does the compression.
+and the compression error grow throughout training. Compression inside the collective (``wire.factors``) has this flaw.
 
 For an m x n matrix, each of F FSDP ranks sends ``ceil(m / F) r`` elements of W, and one of them sends all ``n r`` of P.
 If the number of same-shape matrices is not a multiple of F, each rank sends ``ceil(n r / F)`` elements of P instead.
@@ -44,11 +45,11 @@ class FactorExchangeSettings(Settings):
 
     Attributes:
         factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of each matrix is encoded as
-            one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null uses the
-            encoding set by ``wire.factors``. Traffic within an FSDP group uses ``wire.factors`` in either case.
+            one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null leaves
+            the encoding to the run-wide setting ``wire.factors``, which always applies within an FSDP group.
         factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's error-feedback residual, to be
-            sent later. This needs no additional state. With a ``factor_codec``, each replica always subtracts its own
-            low-rank approximation from its residual, even if the setting ``cleared`` asks for the replicas' mean.
+            sent later. This needs no additional state. With any ``factor_codec``, a replica subtracts its own low-rank
+            approximation from its residual, never the replicas' mean approximation.
     """
 
     factor_codec: CodecName | None = None
@@ -81,10 +82,10 @@ class FactorExchangeSettings(Settings):
 
         Args:
             stack: the names and shape of the weight matrices that are updated as one batch.
-            part: which factor this is. Dion approximates the momentum M as ``W U^T``. It first averages ``P``, which it
-                orthonormalizes to get U, and then ``W``, which is ``M U``.
-            factor: this replica's value, ``[..., matrices, rows, rank]``. Each FSDP rank has some rows of every matrix,
-                except that it has whole matrices of P if they divide evenly among the ranks.
+            part: ``"P"`` or ``"W"``. Dion approximates the momentum M as ``W U^T``. It first averages ``P = M^T V``,
+                where V is the previous step's normalized W. It orthonormalizes P to get U, then averages ``W = M U``.
+            factor: this replica's value, ``[..., matrices, rows, rank]``. Each FSDP rank has some rows of every matrix.
+                For P, each rank has whole matrices instead if the matrix count is a multiple of the FSDP group size.
 
         Returns: The mean, bitwise equal on all replicas, and this replica's contribution to it after any lossy
         encoding. For W, the difference between ``factor`` and that contribution stays in the error-feedback residual.
@@ -116,7 +117,7 @@ class FactorExchange:
 
     @property
     def needs_columns(self) -> bool:
-        """Whether the low-rank factors must be sent unflattened, because a subclass's ``exchange_factor`` gets them."""
+        """Whether the factors must keep their ``[rows, columns]`` shape, which user-defined averaging code expects."""
         return self.settings.has_own_exchange
 
     async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
@@ -132,17 +133,17 @@ class FactorExchange:
     async def average_right(self, w: Tensor) -> tuple[Tensor, Tensor]:
         """Average the right factor ``w`` of a low-rank update over replicas, sending it encoded.
 
-        Returns the mean, and this replica's ``w`` after lossy encoding (or unchanged, if ``factor_feedback`` is off).
+        Returns the mean and ``decode(encode(w))``. If error feedback for the codec is off, returns the mean and ``w``.
         """
         results = await self.send("W", w.narrow(-3, 0, count_sent_matrices(self.stack, self.worker)))
         mean, sent = (self.clear_padding("W", pad_batch(x, -3, self.stack.count)) for x in results)
         return mean, sent if self.settings.factor_feedback else w
 
     def clear_padding(self, part: str, factor: Tensor) -> Tensor:
-        """Zero the padding of a decoded low-rank ``factor``.
+        """Reset the padding of a low-rank ``factor`` to zero, since lossy compression can make it nonzero.
 
-        That is the stack's dummy matrices, FSDP's padding rows and any columns beyond a matrix's rank. ``part`` is
-        ``P`` (the left factor, which is sharded by matrices) or ``W`` (the right factor, which is sharded by rows).
+        Padding means extra matrices that fill up the batch, FSDP's extra rows, and columns beyond a matrix's rank.
+        ``part`` is ``P`` (each worker has some whole matrices) or ``W`` (each worker has some rows of every matrix).
         """
         if factor.is_meta:
             return factor
@@ -161,10 +162,7 @@ class FactorExchange:
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
-    """Reshape flattened low-rank factors ``[..., k, rank * rows]`` to ``like``'s ``[..., matrices, rows, rank]``.
-
-    Only the first k matrices were sent, so the remaining ones are filled with zeros.
-    """
+    """Unflatten k factors ``[..., k, rank * rows]``, and append zero matrices to reach the shape of ``like``."""
     count, rows, rank = like.shape[-3:]
     return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 

@@ -1,14 +1,14 @@
-"""Computes the orthonormal factor U of a Dion update: ``P = momentum^T @ basis``, summed over FSDP ranks, then a QR.
+"""Computes Dion's orthonormal factor U by a QR of ``P = momentum^T @ V``; V is the previous step's right factor.
 
 Householder QR and microsoft/dion's two Cholesky methods give the same columns up to signs, which cancel in the update.
 
 The matrices are divided among the ranks, and the rank that orthonormalizes a matrix's P is its *owner*. All-zero
-matrices pad the batch so that all owners have equally many. Replicas that average P instead of the gradient send each P
-once, and avoid sending that padding as follows:
+matrices pad the batch so that all owners have equally many. Replicas may average P instead of the gradient. They avoid
+sending the all-zero matrices as follows:
 
 - With sharding, each shard averages one slice of every P, and an all-to-all over shards moves the slices to the owners.
-- Without sharding, the remainder (2 of 10 matrices, with 4 replicas) is all-reduced, and every replica orthonormalizes
-  it. Two replicas that swap whole tensors (``mesh.one_hop``) do so for all matrices, which saves the all-gather of U.
+- Without sharding, leftover matrices (2 of 10, with 4 replicas) are all-reduced, and every replica runs their QR. Two
+  replicas that swap whole tensors (``mesh.one_hop``) treat all matrices as leftovers, saving the all-gather of U.
 """
 
 from __future__ import annotations
@@ -64,9 +64,9 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
 def left_factor_cost(
     n: int, r: int, name: LeftFactorName, step: int, warmup: int, matrices: float = 1
 ) -> tuple[Cost, ...]:
-    """Return the FLOPs and memory traffic, per operation, of QR method ``name`` on ``matrices`` n x r matrices.
+    """Return the FLOPs and memory traffic of each operation in the QR of a ``[matrices, n, r]`` tensor.
 
-    The method ``cqr`` (Cholesky QR) runs as ``rcqr`` (randomized Cholesky QR) while the optimizer ``step < warmup``.
+    ``name`` is the QR method. ``cqr`` (Cholesky QR) runs as ``rcqr`` (randomized Cholesky QR) while ``step < warmup``.
     """
     if name == "householder" or n <= r:
         return (householder_qr_cost(n, r, matrices),)
@@ -90,12 +90,12 @@ async def compute_left_factor(
     warmup: int,
     exchange: FactorExchange | None = None,
 ) -> Tensor:
-    """Return a low-rank update's left factor ``U = orth(P)``, ``[..., matrices, n, r]``, for ``P = M^T state.basis``.
+    """Return the orthonormal left factor of a Dion update, ``U = orth(M^T V)``, of shape ``[..., matrices, n, r]``.
 
-    ``m`` is this worker's rows of M, the gradient plus error feedback, ``[..., matrices, rows, n]``. ``method`` is the
-    QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. With ``compressed``, each replica has its
-    own M, so P is averaged over replicas. ``exchange``, if given, does that with a lossy encoding. Every replica then
-    computes the QR itself, because an encoded U would not be orthonormal.
+    ``m`` has this worker's rows of the momentum M. V is ``state.basis``, the previous step's right factor. ``method``
+    is the QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. ``compressed`` means that replicas
+    average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy encoding to this average. With
+    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal.
     """
     step = int(state.step)
 
@@ -123,9 +123,9 @@ async def compute_left_factor(
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return a copy of ``worker`` that tags the compute it logs with the number of ranks that work in parallel.
+    """Return a copy of ``worker`` that tells the timing model how many ranks share the QRs of the batch ``stack``.
 
-    Each rank orthonormalizes ``owned`` of the matrices in ``stack``. The tag affects only simulated time.
+    ``owned`` is the number of matrices per rank. With k ranks, up to k matrices take the simulated time of one.
     """
     if (scope := worker.scope) is None:
         return worker
@@ -134,9 +134,9 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """Holds the operands of this rank's batched matmul ``m^T @ basis``, so that it can run only when needed.
+    """A lazy batched matmul ``m^T @ basis`` of this rank's rows of Dion's momentum and of the previous right factor.
 
-    ``m`` has this rank's rows of Dion's momentum matrices. The first ``filled`` matrices are real; the others are zero.
+    All matrices of ``m`` after the first ``filled`` are zero padding.
     """
 
     worker: Worker
@@ -148,10 +148,7 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return a placeholder for ``arrange(m^T @ basis)`` to pass to a collective; ``arrange`` slices or reshapes.
-
-        To save memory, the simulator may put off the matmul until the collective runs.
-        """
+        """Return ``arrange(self.compute())`` as a lazy input for a collective. Delaying the matmul saves memory."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -159,10 +156,9 @@ class _PartialProduct(NamedTuple):
 async def _reduce_to_shards(
     stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
 ) -> Tensor:
-    """Sum each rank's ``momentum^T @ basis`` (``term``) over the FSDP group; return this rank's share of the matrices.
+    """Reduce-scatter the result of the batched matmul ``term`` over the FSDP group. Each rank gets whole matrices.
 
-    ``compressed`` means that replicas skipped the gradient all-reduce and average these smaller sums instead. That
-    average uses a lossy encoding if ``exchange`` is given.
+    With ``compressed``, the result is also averaged over replicas. ``exchange`` adds a lossy encoding between replicas.
     """
     mesh = term.worker.mesh
 
@@ -195,10 +191,10 @@ async def _reduce_to_shards(
 async def _average_among_replicas(
     term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
 ) -> Tensor:
-    """Average the first ``count`` results of the batched matmul ``term`` over DDP replicas; orthonormalize each mean.
+    """Average the matrices that the batched matmul ``term`` produces over DDP replicas, and orthonormalize each mean.
 
-    The replicas divide the matrices evenly, call ``orthonormalize_owned`` on their own, and all-gather the results.
-    Leftover matrices (2 of 10, with 4 replicas) are all-reduced, and every replica orthonormalizes them redundantly.
+    Returns only the first ``count`` matrices, since the rest are padding. Each replica calls ``orthonormalize_owned``
+    on its share of the matrices, and the results are all-gathered.
     """
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size

@@ -3,29 +3,29 @@
 The step numbers match the walkthrough in :mod:`simdist.optimizers.orth_dion`, which also lists the collectives. For a
 stack of c matrices of shape m x n at rank r, each worker holds ``rows`` rows of the weights X, the gradient G, the
 error-feedback residual R and the warm-start basis V. ``scale`` is a learning rate multiplier, such as sqrt(m / n). The
-scalars ``keep`` and ``clear`` set how much of M stays in the residual, and how much of its approximation is removed:
+scalars ``keep`` and ``clear`` set how much of M = G + R stays in R, and how much of M's approximation is removed:
 
     1. M = G + R                         [c, rows, n]
     2. P = M^T V, summed over shards     [c, n, r]
-    3. U = orth(P)                       [c, n, r]      each matrix is orthonormalized by one owner
+    3. U = orth(P)                       [c, n, r]      each matrix is orthonormalized by one worker
     4. W = M U                           [c, rows, r]
-    5. Vbar = right factor of W          [c, rows, r]   Dion: column normalization; Orth-Dion: QR
+    5. Vbar = normalize(W)               [c, rows, r]   Dion: column normalization; Orth-Dion: QR
     6. X <- (1 - lr wd) X - lr scale Vbar U^T
     7. R <- keep M - clear W U^T
     8. V <- Vbar
 
 The iteration runs on M^T, so that the dimension that FSDP shards (dim 0) is the contracted one. Using this orientation
-on every mesh lets all meshes match one reference implementation. Published unsharded implementations may orthonormalize
-the other side, which ``left_side`` selects. The step then runs on the transposed matrices, and P has m rows.
+on every mesh lets all meshes match one reference implementation. Published unsharded implementations may iterate on M
+instead, which ``left_side`` selects. The step then runs on the transposed matrices, and P has m rows.
 
-A matrix's owner is one of the FSDP ranks, or one of the replicas if there is no sharding. With F shards, N replicas, b
-bytes per factor element and ring(k) = (k-1)/k, each worker sends these bytes per matrix:
+Step 3 divides the matrices among the FSDP ranks, or among the replicas if there is no sharding. With F shards, N
+replicas, b bytes per factor element and ring(k) = (k-1)/k, each worker sends these bytes per matrix:
 
 - Within an FSDP group: ``2 ring(F) n r b`` to reduce-scatter P and all-gather U, plus the bytes of step 5.
 - Between replicas that average P and W instead of the gradient: ``2 ring(N) (n/F + m/F) r b``. This also holds without
   sharding, and for any number of matrices (see :mod:`~simdist.optimizers.low_rank.left_factor`).
 - Between unsharded replicas that all-reduce the gradient: another ``ring(N) n r b`` to all-gather U. If the step runs
-  on the transposes, n becomes m. Dion transposes so that it is max(m, n).
+  on the transposes, n becomes m. With Dion's default ``left_side``, n becomes max(m, n).
 
 Replicas that exchange factors each keep their own residual. The residuals' mean is exact, but their deviations from it
 decay only if they are all-reduced (``average_buffers_every``) or step 7 uses each replica's own W (``cleared: own``).
@@ -100,17 +100,16 @@ class LowRankState(NamedTuple):
 
 
 class PendingDescent(NamedTuple):
-    """A Dion step whose low-rank factors are computed, and which can then update weights and state in place.
+    """A Dion step that has approximated the momentum as ``W U^T``, and has yet to update weights and state in place.
 
     Attributes:
         scale: multiplier of the learning rate.
-        accumulated: the gradient plus the old error-feedback residual, ``[matrices, rows, n]``. :meth:`finish`
-            overwrites it with the new residual.
-        u: the orthonormal left factor U, ``[matrices, n, r]``.
-        cleared: the factor whose product with ``U^T`` is subtracted from the residual, ``[matrices, rows, r]``.
-        recompute: computes ``factor`` again. To avoid a device sync, its QR may have assumed a well-conditioned input;
-            call this if that was wrong. None if no assumption was allowed.
-        factor: the normalized right factor; the weights move along ``factor.update @ u^T``.
+        accumulated: the gradient plus the old error-feedback residual, i.e. the momentum. :meth:`finish` overwrites it.
+        u: the orthonormal factor U, ``[matrices, weight columns, rank]``.
+        cleared: the factor whose product with ``U^T`` is subtracted from the residual; shaped like W.
+        recompute: computes ``factor`` again, for use if W turns out to be ill-conditioned. The first QR skips that
+            check to avoid a device sync. None if the check is never skipped.
+        factor: holds the normalized W as ``factor.update``; the weights move along ``factor.update @ u^T``.
     """
 
     rule: Rule
@@ -146,15 +145,14 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     Subclasses implement :meth:`plan`, which chooses the normalization of W and the error-feedback coefficients, and
     :meth:`start`, which returns the power iteration's first basis. They can add state in :meth:`first_state`. If
-    ``left_side`` transposes the matrices, hooks get the transposes, and ``stack.turned`` is True.
+    ``left_side`` transposes the matrices, ``first_state``, ``feed_back`` and ``adapt`` get the transposes too.
 
     An adaptive-rank optimizer overrides :meth:`feed_back` (the residual update) or :meth:`adapt` (the state after the
-    step). The rank of a step is the number of columns of ``state.basis``, so resizing the basis is enough to change it.
-    If matrices that are batched together differ in rank, trailing zero columns of the basis stay zero in all factors,
-    but count toward bytes sent.
+    step). To change the rank of the approximation, change the number of columns of ``state.basis``. To lower the rank
+    for only one matrix, zero its trailing basis columns. Those columns stay zero in all factors, but are still sent.
 
     Attributes:
-        rank: number of columns of the factors; at most the shorter side of every hidden matrix.
+        rank: number of columns of the factors; at most the shorter side of every hidden-layer weight matrix.
         rank_fraction: rank as a fraction of each matrix's shorter side.
         rank_multiple: round the rank from ``rank_fraction`` up to a multiple of this, clamped to the matrix size.
         left_factor: method for orthonormalizing U: ``householder``, or microsoft/dion's ``rcqr`` (randomized Cholesky
@@ -162,12 +160,12 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             :mod:`simdist.optimizers.low_rank.left_factor`).
         cqr_warmup: number of initial steps in which ``left_factor: cqr`` uses ``rcqr``.
         left_side: matrix dimension that U runs along on an unsharded mesh: ``columns`` (n), ``rows`` (m), or the
-            ``longer`` or ``shorter`` one. Sharded meshes always use ``columns``, so that choice gives the same result
-            on every mesh.
+            ``longer`` or ``shorter`` one. Sharded meshes always use ``columns``. Only ``columns`` therefore gives the
+            same result on every mesh.
         state_dtype: ``bfloat16`` stores the residual and basis in bfloat16. Matmuls with them still run in the run's
             dtype, but are timed as bfloat16, as in microsoft/dion.
         average_buffers_every: if replicas exchange factors, the number of steps between averages of their residuals (a
-            full-size all-reduce, logged as part ``buffer`` in the ledger). 0 means never, as published.
+            full-size all-reduce, named ``buffer`` in the communication log). 0 means never, as published.
         cleared: how a replica that exchanges factors updates its residual. ``average`` subtracts the replicas' mean
             low-rank approximation, as published, and lets the residuals drift apart. ``own`` subtracts the replica's
             own approximation, which gives the same mean residual with bounded drift.
@@ -269,7 +267,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return mesh.replicas > 1 and smaller and by_factors and (self.rank_fraction is None or self.rank_fraction < 1)
 
     def _needs_transpose(self, stack: Stack) -> bool:
-        """Return whether the ``left_side`` setting makes the optimizer work on the transposes of these matrices."""
+        """Return whether the power iteration is configured to run on the transposes of the weights in ``stack``."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
         return stack.mesh.shards * stack._slices == 1 and rows[self.left_side]
@@ -280,7 +278,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return self.first_state(stack, x, worker)
 
     def first_state(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
-        """Return the initial optimizer state for the matrices ``x``: a zero residual, a random basis and step 0."""
+        """Return the initial optimizer state: zero error feedback and a random start for the power iteration."""
         m = stack.shape[0]
         low_rank = self.low_rank(stack.shape)
         # All workers generate the same full V and then keep their own rows.
@@ -316,17 +314,17 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Return ``state``, the optimizer state from before the step, with the new error-feedback residual.
 
-        That is the gradient plus the old residual (``seen.gathered``) minus its low-rank approximation
-        (``seen.captured``), each scaled by its error-feedback coefficient from :meth:`plan`. Overrides may communicate.
+        The new residual is ``keep * M - clear * A``, with coefficients from :meth:`plan`. M is ``seen.gathered``, the
+        sum of gradient and old residual. A is ``seen.captured``, M's approximation. Overrides may run collectives.
         """
         terms = seen.gathered, seen.captured
         return state._replace(buffer=skip_padding(self.plan().compute_residual, len(stack.names), terms))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
-        """Adjust the optimizer state at the end of each step, e.g. to change the rank; by default, leave it as is.
+        """Let a subclass adjust the optimizer state after each step, e.g. to change the rank of the approximation.
 
-        ``state`` already has the next step's error-feedback residual and power-iteration basis, and ``seen`` has this
-        step's factors. The number of columns of ``state.basis`` is the rank; all workers must choose the same.
+        ``state`` is already updated for the next step, and ``seen`` has this step's factors. The approximation's rank
+        is the number of columns of ``state.basis``. All workers must choose the same number of columns.
         """
         return state
 
@@ -394,11 +392,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
-        """Return the factor for the error-feedback update, which subtracts ``factor @ u^T`` from ``accumulated``.
+        """Return the factor W for error feedback, which subtracts ``W @ u^T`` from the momentum ``accumulated``.
 
-        - If given, it is ``sent``, this replica's factor after lossy compression.
-        - Otherwise, if ``self.cleared == "average"``, it is ``w``, the replicas' mean factor.
-        - Otherwise, it is this replica's exact factor, ``accumulated @ u``.
+        ``w`` is the replicas' mean W. ``sent`` is this replica's W after lossy compression, and takes priority if
+        given. Otherwise the setting ``cleared`` selects ``w`` (``average``) or this replica's exact W (``own``).
         """
         if sent is not None:
             return sent
@@ -407,10 +404,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, in_place: bool = False
     ) -> tuple[Tensor, Any]:
-        """Take one low-rank step (power iteration, weight update, error feedback); return the parameters and state.
+        """Take one optimizer step on the batch of weight shards ``x``; return the new weights and optimizer state.
 
-        The comments number the steps as in the module docstring. ``tests/optimizers/references.py`` has the same step
-        on whole matrices.
+        ``in_place`` allows overwriting the inputs. ``tests/optimizers/references.py`` has an unsharded version.
         """
         if stack._slices > 1:
             return x, await tensor_parallel.simulate_step(self, stack, x, state, worker)
@@ -488,9 +484,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
         ``guess``, if given, predicts data-dependent branches to avoid a device synchronization. Returns, in order:
 
-        - The orthonormal U, ``[..., matrices, n, r]``.
-        - ``W = M U``, ``[..., matrices, rows, r]``, averaged over replicas.
-        - This replica's contribution to that average, if a codec or custom exchange sent it; otherwise None.
+        - The orthonormal U, ``[..., matrices, columns of M, rank]``.
+        - ``W = M U``, ``[..., matrices, local rows of M, rank]``, averaged over replicas.
+        - This replica's own W after lossy compression, or None if the optimizer does not compress W.
         - The normalized W, which the weight update uses.
         """
         low_rank = state.basis.shape[-1]
@@ -531,7 +527,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
     """Return whether the optimizer ``rule``, a user's subclass, behaves like its base class despite its overrides.
 
-    It runs on two small random matrices with and without the overrides, and the updates and collectives are compared.
+    The check compares the updates and collectives on two small random matrices, with and without the overrides.
     """
 
     def compare(trial: Trial) -> bool:

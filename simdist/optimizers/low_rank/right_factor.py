@@ -1,16 +1,16 @@
 """Methods that normalize or orthonormalize the right factor of a low-rank update (Dion family).
 
 Dion approximates the transposed momentum as ``U W^T``, with an orthonormal left factor U. Each method here normalizes
-the right factor W, which is m x r and sharded by rows, to give Vbar. Each entry of :data:`RIGHT_FACTORS` holds an
-algorithm, its cost and the settings that it reads. To add one, extend that table and :data:`RightFactorName`.
+the right factor W, which is m x r and sharded by rows. :class:`RightFactorSettings` defines the methods. To add a
+method, extend :data:`RIGHT_FACTORS` and :data:`RightFactorName`.
 
-Extra bytes sent per worker and matrix, with F shards, b bytes per element of W, and float32 norms and Gram matrices:
+Bytes that each of F shards sends to normalize one W, with ``ring = (F-1)/F``, b bytes per element and float32 sums:
 
-- ``qr_pos``, ``polar``, ``interp``: ``2 (F-1)/F 4 r^2`` to all-reduce ``W^T W`` in each Cholesky QR (two by default).
-  With ``orthonormalization: all_to_all``, W goes to one worker and back instead: ``2 (F-1)/F^2 m r b``;
-- ``block_qr``: the diagonal k x k blocks of ``W^T W``, ``2 (F-1)/F 4 ceil(r/k) k^2`` in each Cholesky QR;
-- ``colnorm``: an all-reduce of r squared column norms, ``2 (F-1)/F 4 r``;
-- QR without sign correction (``qr_raw``, or ``signs: raw``): an all-gather of W, ``(F-1) ceil(m/F) r b``;
+- ``qr_pos``, ``polar``, ``interp``: ``8 * ring * r^2`` to all-reduce ``W^T W`` in each Cholesky QR (two by default).
+  With ``orthonormalization: all_to_all``, W goes to one worker and back instead: ``2 * ring * (m/F) * r * b``;
+- ``block_qr``: the diagonal k x k blocks of ``W^T W``, ``8 * ring * ceil(r/k) * k^2`` in each Cholesky QR;
+- ``colnorm``: an all-reduce of r squared column norms, ``8 * ring * r``;
+- QR without sign correction (``qr_raw``, or ``signs: raw``): an all-gather of W, ``(F-1) * ceil(m/F) * r * b``;
 - ``exact_svd``: replaces both factors; see :mod:`simdist.optimizers.low_rank.exact_svd`.
 """
 
@@ -38,16 +38,15 @@ RightFactorName = Literal["qr_pos", "colnorm", "polar", "interp", "block_qr", "q
 
 
 class FactorResult(NamedTuple):
-    """The normalized right factor of a low-rank update, and the basis that starts the next power iteration.
+    """The result of normalizing W, the right factor in Dion's approximation ``momentum^T ~ U W^T``.
 
     Attributes:
-        update: right factor Vbar of this step's update, ``[..., matrices, rows, rank]``. Columns that were dropped as
-            dependent or as rounding noise are zero.
+        update: the normalized W, ``[..., matrices, rows, rank]``. QR methods zero a column that depends linearly on
+            earlier columns or is only rounding noise.
         basis: warm-start basis for the next step's power iteration, shaped like ``update``.
         squares: squared column norms of the unsharded factor before normalization, ``[..., matrices, 1, rank]``, if
             available without extra communication.
-        keep: ``[..., matrices, 1 or rows, rank]``, False for dropped columns; None if only all-zero columns are
-            dropped.
+        keep: a mask that broadcasts to ``update`` and is False for zeroed columns; None if the method builds no mask.
     """
 
     update: Tensor
@@ -56,7 +55,7 @@ class FactorResult(NamedTuple):
     keep: Tensor | None = None
 
     def count_directions(self) -> Tensor:
-        """Return the number of nonzero columns in each matrix's unsharded right factor, ``[..., matrices]``."""
+        """Return how many columns of each matrix in ``self.update`` are nonzero on any shard, ``[..., matrices]``."""
         if self.keep is not None:
             return self.keep.any(dim=-2).sum(dim=-1)
         local = (self.update != 0).any(dim=-2)
@@ -66,7 +65,7 @@ class FactorResult(NamedTuple):
 class RightFactorSettings(Settings):
     """How a low-rank update's right factor is normalized. Settings that the method does not use are rejected.
 
-    For W = M U, the momentum M times the orthonormal rank-r left factor U, ``right_factor`` is one of:
+    The right factor is W = M U, for momentum M and a rank-r orthonormal basis U. ``right_factor`` is one of:
 
     - ``qr_pos``: Q from W = Q R with positive diag(R) (Orth-Dion);
     - ``colnorm``: ``w_j / (||w_j|| + 1e-8)`` (Dion); the columns have unit norm but are not orthogonal;
@@ -86,8 +85,8 @@ class RightFactorSettings(Settings):
             ``polar``, ``interp``, ``block_qr``, ``qr_raw`` (no sign correction) or ``exact_svd``.
         orthonormalization: orthonormalize sharded rows with an all-reduced ``gram`` matrix, or send each matrix to one
             worker with an ``all_to_all``.
-        gram_passes: number of Cholesky QR passes. 2 is CholeskyQR2. 1 halves the Gram bytes, but its orthogonality
-            error grows with the squared condition number of W. ``auto`` decides from the Gram matrix.
+        gram_passes: number of Cholesky QR passes. 2 is CholeskyQR2. 1 saves an all-reduce, but its orthogonality error
+            grows with cond(W)^2. ``auto`` adds the second pass if that error could exceed 1e-5.
         tau: interpolation weight for ``interp``, from 0 (colnorm) to 1 (polar).
         block: number of columns per block for ``block_qr``.
         signs: column signs for ``block_qr``: ``fixed`` as in ``qr_pos``, or ``raw``.
@@ -128,11 +127,10 @@ class RightFactorSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorContext:
-    """The arguments shared by all methods that normalize the right factor of a Dion update.
+    """The arguments shared by all methods that normalize W in Dion's approximation ``momentum ~ W U^T``.
 
-    ``choice`` has the method's settings, and ``place`` the shape and sharding of the matrices. The optional function
-    ``guess(condition, usual_value)`` replaces ``bool(condition)`` in checks such as "is this matrix ill-conditioned?",
-    to avoid a device synchronization. Methods use it only where a wrong guess is harmless.
+    ``choice`` holds the method's settings. ``place`` holds the matrices' shape and sharding. ``guess(flag, likely)``
+    predicts ``bool(flag)`` without a device sync. Methods use ``guess`` only where a wrong prediction is harmless.
     """
 
     choice: RightFactorSettings
@@ -142,12 +140,10 @@ class FactorContext:
 
 @dataclass(frozen=True)
 class RightFactorMethod:
-    """One way to normalize the right factor W of a Dion update, such as QR, together with its compute cost.
+    """One way to normalize W in Dion's approximation ``momentum ~ W U^T``, such as QR.
 
-    Attributes:
-        apply: maps (W, the previous step's basis, context) to the normalized factor and the next basis.
-        cost: maps (rows per shard, low rank, context) to one worker's FLOPs and memory traffic for all matrices.
-        reads: names of the settings that the algorithm uses.
+    ``apply`` takes W and the previous step's normalized W. ``cost`` takes the row and column counts of a shard of W. It
+    returns one worker's FLOPs and memory traffic for all matrices. ``reads`` names the settings that the method uses.
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[FactorResult]]
@@ -157,10 +153,10 @@ class RightFactorMethod:
 
 @dataclass(frozen=True)
 class ExactFactorMethod:
-    """A method, such as SVD, that computes both factors of a low-rank update from the momentum, and its cost.
+    """A method, such as SVD, that computes both factors of ``momentum ~ W U^T`` directly, without a power iteration.
 
-    ``apply`` maps (momentum, previous basis, context) to the left and right factors. ``cost`` maps (rows per shard, low
-    rank, context) to one worker's FLOPs and memory traffic. ``reads`` names the settings that the method uses.
+    ``apply`` maps the momentum and the previous normalized W to U and the new normalized W. ``cost`` maps the shape of
+    a shard of W to one worker's FLOPs and memory traffic. ``reads`` names the settings that the method uses.
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[tuple[Tensor, FactorResult]]]
@@ -169,7 +165,10 @@ class ExactFactorMethod:
 
 
 def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | None:
-    """Return f such that ``Q @ f(R)`` is the configured normalization (e.g. polar) of ``Q R``; None if it is just Q."""
+    """Return the function f that turns a QR factorization into the configured normalization, ``Q @ f(R)``.
+
+    An example is the polar factor. Returns None if the configured normalization is Q itself.
+    """
     choice = context.choice
     if choice.right_factor == "polar":
         return polar_from_r
@@ -183,13 +182,13 @@ def _get_r_transform(context: FactorContext) -> Callable[[Tensor], Tensor] | Non
 async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Normalize the row-sharded factor ``w`` of a Dion update, using a QR with positive diag(R).
 
-    The ``right_factor`` setting selects the result: Q (``qr_pos``), the polar factor (``polar``), or a blend of that
-    and column normalization (``interp``). Columns that are linearly dependent or rounding noise are zeroed; the next
-    power iteration takes them from the old basis ``v``.
+    The ``right_factor`` setting selects Q, the polar factor, or a partly orthogonalized ``w``. Linearly dependent
+    columns and rounding noise are zeroed. For each zeroed column, the next power iteration reuses its old start vector
+    in ``v``.
 
     The signs matter because the update's inner product with the momentum is trace(R): with Householder's arbitrary
-    signs, half of the columns would be ascent directions. An all-reduced ``w^T w`` is bitwise identical on all workers,
-    and so are R and the singular vectors computed from it.
+    signs, half of the columns would be ascent directions. By default, R is computed from an all-reduced ``w^T w``, so R
+    and its singular vectors are bitwise identical on all workers.
     """
     core = _get_r_transform(context)
 
@@ -231,9 +230,9 @@ def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]
 
 
 async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Scale each column of ``w`` by 1 / (its norm + 1e-8), as in Dion. The columns are not orthogonalized.
+    """Divide each column of Dion's row-sharded factor ``w`` by its norm + 1e-8. The columns are not orthogonalized.
 
-    The result is also the next power iteration's basis, unless ``w`` is zero or not finite: then the old ``v`` stays.
+    A zero or non-finite ``w`` gives a zero update. The next power iteration then reuses this step's start, ``v``.
     """
     shards = context.place.shards
     local = to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
@@ -248,10 +247,9 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 
 
 async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """Orthonormalize each block of consecutive columns of ``w`` separately; a narrower last block is zero-padded.
+    """Orthonormalize Dion's row-sharded factor ``w`` with a separate QR for each block of consecutive columns.
 
-    Returns the result twice: as the update's factor and as the next power iteration's basis. A linearly dependent
-    column is zero in the factor, and is copied from the old basis ``v`` in the new basis.
+    A linearly dependent column is zeroed in the update. The next power iteration reuses its old start vector in ``v``.
     """
     choice = context.choice
     low_rank = w.shape[-1]
@@ -276,9 +274,9 @@ async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResul
 
 
 async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
-    """All-gather ``w`` and return its Householder Q without sign correction; a zero ``w`` keeps the old basis ``v``.
+    """Orthonormalize Dion's row-sharded factor ``w`` by Householder QR, without correcting the column signs.
 
-    About half of the columns are then ascent directions. This exists only to reproduce that published failure.
+    About half of the columns then increase the loss. This only reproduces the failure of the Orth-Dion authors' code.
     """
     return await _householder(w, v, context, lambda x: x, lambda x: x)
 
@@ -286,7 +284,7 @@ async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
 async def _householder(
     w: Tensor, v: Tensor, context: FactorContext, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
 ) -> FactorResult:
-    """All-gather the row-sharded low-rank factor ``w`` and return this rank's rows of Q from its Householder QR.
+    """All-gather the row-sharded matrix ``w``, run a Householder QR, and return this worker's rows of Q.
 
     Q is also the next power iteration's basis, except that a zero ``w`` keeps the old basis ``v``. ``split`` cuts a
     matrix into blocks of columns that are factorized separately, and ``join`` puts them together.

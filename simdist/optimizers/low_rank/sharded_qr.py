@@ -1,12 +1,11 @@
-"""QR with a positive diagonal for row-sharded matrices, via Gram matrices or by sending each to one worker.
+"""Two distributed algorithms for the QR factorization of row-sharded matrices, with a positive diagonal in R.
 
-Bytes sent per worker to factorize one m x r matrix W = Q R, with F shards, w bytes per statistic and b bytes per factor
-element:
+Each of F shards sends these bytes for one m x r matrix W = Q R, with b bytes per element of W and w of ``W^T W``:
 
-- Gram all-reduce: ``2 (F-1)/F w r^2`` per pass. Q and W stay sharded. The orthogonality error grows with the squared
-  condition number of the column-scaled W; a second pass repairs it.
-- All-to-all: each W goes to one owner, which returns the factor: ``2 (F-1)/F^2 m r b``. This is cheaper than one Gram
-  pass if ``m b < F r w``.
+- Cholesky QR all-reduces the Gram matrix ``W^T W``: ``2 (F-1)/F w r^2``. Q and W stay sharded. The orthogonality error
+  grows with the squared condition number of the column-scaled W. A second Cholesky QR, of Q, removes that error.
+- All-to-all: each W goes to one worker, which sends Q back: ``2 (F-1)/F^2 m r b``. This is cheaper than one Cholesky QR
+  if ``m b < F r w``.
 
 An all-reduced Gram matrix is bitwise identical on all workers, and so is everything computed from it.
 """
@@ -39,9 +38,10 @@ _MIN_FLOAT32_SINE = 0.03
 
 
 class StackLayout(NamedTuple):
-    """The shape of a batch of ``matrices`` m x n matrices, whose rows are sharded over ``worker``'s FSDP group.
+    """Describes a tensor of shape ``[matrices, m, n]`` whose m rows are sharded over ``worker``'s FSDP group.
 
-    Only the first ``filled`` matrices are not zero padding, and replicas exchange the first ``sent`` (None means all).
+    The first ``filled`` matrices hold data, and the rest are zero padding. Replicas exchange only the first ``sent``
+    matrices. For both counts, None means all matrices.
     """
 
     m: int
@@ -56,7 +56,7 @@ class StackLayout(NamedTuple):
         return self.worker.mesh.shards
 
     def noise_floor(self, w: Tensor) -> float:
-        """Return the fraction of the matrix ``w``'s Frobenius norm below which a component of it is rounding error."""
+        """Return ``tol`` such that singular values of ``w`` below ``tol * ||w||_F`` are only rounding error."""
         return estimate_noise_floor(self.m, self.n, w.dtype)
 
 
@@ -92,9 +92,9 @@ async def gram_qr(
     """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by 1 or 2 ``passes`` of Cholesky QR.
 
     ``passes="auto"`` chooses one algorithm for the whole batch after all-reducing ``W^T W``. If any ``W^T W`` is
-    numerically singular, W is all-gathered and factorized whole (logged as ``W``). Otherwise a second pass (logged as
-    ``gram again``) runs if the first may miss :data:`ORTHOGONALITY_TOLERANCE`. The bytes sent then depend on the data,
-    and execution engines, which round differently, can decide borderline cases differently.
+    numerically singular, W is all-gathered and factorized whole. Otherwise a second pass runs if ``|Q^T Q - I|`` could
+    exceed :data:`ORTHOGONALITY_TOLERANCE`. The traffic of ``"auto"`` thus depends on the data, and rounding can decide
+    borderline cases. The communication log names these two extra transfers ``W`` and ``gram again``.
 
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
     separately. ``layout`` has the unsharded shape and the FSDP group. ``decide(condition, default)`` converts each
@@ -145,8 +145,8 @@ def _is_ill_conditioned(factor: GramFactor) -> Tensor:
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
     """Return the factorization ``qr`` with the unusable columns of Q zeroed, and marked False in its ``keep`` mask.
 
-    These are the linearly dependent columns and, if the input's ``dtype`` has 16 bits, those that are only rounding
-    noise. With ``blocks``, each matrix consists of separately factorized blocks of columns.
+    Linearly dependent columns are unusable. ``dtype`` is the factorized matrix's dtype. With a 16-bit ``dtype``,
+    columns of mere rounding noise are unusable too. ``blocks`` means that ``qr`` has one QR per block of columns.
     """
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
@@ -159,7 +159,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
 
 
 async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
-    """All-reduce ``q^T q`` over the row shards of ``q`` in ``w``'s dtype (at least float32), logged as ``part``."""
+    """Return ``q^T q`` for a row-sharded ``q`` by an all-reduce. ``w`` only sets the dtype (at least float32)."""
     gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
     return gram
 
@@ -174,10 +174,11 @@ async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout,
 
 
 async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackLayout) -> tuple[Tensor, Tensor]:
-    """Compute the QR of each row-sharded matrix in ``w`` on one worker, using an all-to-all in each direction.
+    """Compute the QR of the row-sharded matrices ``w``, using all-to-alls to give each worker some whole matrices.
 
-    ``make`` maps a QR to the matrix to send back, such as Q. Returns this worker's rows of that matrix, and a mask that
-    is False in columns zeroed as linearly dependent or noise. Without sharding, every replica factorizes all matrices.
+    ``make`` maps a QR to the matrix to send back, such as Q. Columns that are linearly dependent or only rounding noise
+    are zeroed. Returns this worker's rows of the result, and a mask that is False in the zeroed columns. Without
+    sharding, every replica factorizes all matrices.
     """
     shards = layout.shards
     low_rank = w.shape[-1]

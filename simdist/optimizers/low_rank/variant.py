@@ -1,4 +1,4 @@
-"""The two choices in which Dion-style optimizers differ: how to normalize the right factor, and error feedback."""
+"""The settings in which variants of the Dion optimizer differ, and their update of the error-feedback residual."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 
 
 class LowRankVariant(NamedTuple):
-    """What distinguishes Dion variants: how the right factor is normalized, and the error-feedback coefficients.
+    """What distinguishes variants of Dion, which all approximate M = gradient + error-feedback residual as ``W U^T``.
 
-    The new residual is ``keep * (gradient + residual) - clear * (low-rank approximation of that sum)``.
+    ``right`` selects how W is normalized. The two scalars define the next residual, ``keep * M - clear * W U^T``.
     """
 
     right: RightFactorSettings
