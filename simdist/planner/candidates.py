@@ -197,7 +197,8 @@ def build_own_candidate(scenario: Scenario, given: Collection[str]) -> Candidate
     optimizer = scenario.optimizer
     chosen = {"lr", *optimizer.model_dump(exclude_defaults=True)}
     chosen |= {key.removeprefix("optimizer.") for key in given if key.startswith("optimizer.")}
-    defaults = {f"optimizer.{key}": value for key, value in optimizer.to_plan(chosen).items() if key not in chosen}
+    values = {key: getattr(optimizer, key, None) for key in chosen}
+    defaults = {f"optimizer.{key}": value for key, value in optimizer.to_plan(values).items() if key not in chosen}
     return Candidate(OWN_METHOD, defaults, None, study=None, unsharded={} if "form" in chosen else _REPEATED)
 
 

@@ -16,7 +16,7 @@ from simdist.runs.site_specs import SERVER_DEFAULTS
 from simdist.runs.sites import SiteLayout
 from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
-from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys, merge_overrides
 from simdist.scenario.overrides import INTRA_SERVER_KEYS, mark_default_steps, override
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, PCIE, devices
 from simdist.timing.overlap import Dataflow
@@ -53,7 +53,7 @@ def build_plan_scenarios(
     add_defaults = _add_model_defaults if uses_defaults else add_defaults
     if layout:
         layout.check_settings(fixed)
-    fixed = {**sweep.fixed, **fixed}
+    fixed = merge_overrides(sweep.fixed, fixed)
     over = {**{key: values for key, values in sweep.over.items() if key != "seed"}, **varied}
     check_disjoint_keys(fixed, over)
     check_method_keys(sweep.methods, fixed, over)
@@ -163,6 +163,6 @@ def _expand_optimizer(changes: Mapping[str, Any], base: Scenario) -> dict[str, A
     if isinstance(chosen, str) and chosen == OPTIMIZER.name(base.optimizer):
         return dict(changes)
     rest = {key: value for key, value in changes.items() if key not in ("optimizer", "optimizer.name")}
-    given = {*section, *(key.split(".")[1] for key in rest if key.startswith("optimizer."))}
+    given = {**section, **{key.split(".")[1]: value for key, value in rest.items() if key.startswith("optimizer.")}}
     optimizer_class: Any = OPTIMIZER.resolve_class(section["name"])
     return {**rest, "optimizer": {**section, **optimizer_class.to_plan(given)}}
