@@ -96,7 +96,7 @@ class ScriptSettings(Settings):
         except re.error as error:
             raise ValueError(f"got {value!r} ({error}); expected a regular expression") from None
         if not pattern.groups:
-            raise ValueError(f"got {value!r}; expected a group around the number, as in 'loss ([0-9.]+)'")
+            raise ValueError(f"got {value!r}; expected a group around the number, as in 'loss ([\\w.+-]+)'")
         if reserved := sorted(RESERVED_COLUMNS & pattern.groupindex.keys()):
             raise ValueError(f"got the group {reserved[0]!r}, a column that simdist fills; expected another name")
         return value
