@@ -2,8 +2,9 @@
 
     make test-mutations ARGS="--seed 1"
 
-Each area gets an equal share of the sample, and each line in it the same chance. The mutants run in copies of the
-working tree. Some survivors are equivalent to the original, which only reading them can tell.
+Each area gets an equal share of the sample, and each line in it the same chance. With ``--since COMMIT``, the sample is
+of the package's lines that are newer than that commit. The mutants run in copies of the working tree. Only reading can
+tell whether a survivor is equivalent to the original. A mutant whose tests time out does not count as caught.
 """
 
 import argparse
@@ -33,7 +34,9 @@ AREAS = {
     "planner": ["tests/commands"],
     "launcher": ["tests/commands"],
 }
-TIMEOUT_SECONDS = 300
+#: The same for packages that only ``--since`` samples.
+RELATED_TESTS = AREAS | {"api": ["tests/results"], "commands": ["tests/planner"], "studies": ["tests/results/compare"]}
+TIMEOUT_SECONDS = 600
 
 
 class Mutant(NamedTuple):
@@ -69,10 +72,26 @@ def list_places(file):
     return list(places.values())
 
 
-def draw_sample(area, count, draw):
-    """Draw lines evenly until ``count`` of them have mutants, which spares parsing every file."""
+def list_lines(area):
+    """Return the file and number of every line in a package."""
     files = sorted(path.relative_to(ROOT) for path in (ROOT / "simdist" / area).rglob("*.py"))
-    lines = [(file, line) for file in files for line in range(1, (ROOT / file).read_text("utf-8").count("\n") + 1)]
+    return [(file, line) for file in files for line in range(1, (ROOT / file).read_text("utf-8").count("\n") + 1)]
+
+
+def list_new_lines(commit):
+    """Return the file and number of every line of the subpackages that was added or changed after a commit."""
+    command = ["git", "diff", "--unified=0", "--no-prefix", "--no-color", commit, "--", "simdist/*/*.py"]
+    lines = []
+    for text in subprocess.check_output(command, cwd=ROOT, encoding="utf-8").splitlines():
+        if text.startswith("+++ "):
+            file = Path(text.removeprefix("+++ "))
+        elif hunk := re.match(r"@@ \S+ \+(\d+)(?:,(\d+))?", text):
+            lines += [(file, int(hunk[1]) + offset) for offset in range(int(hunk[2] or 1))]
+    return lines
+
+
+def draw_sample(lines, count, draw):
+    """Draw lines evenly until ``count`` of them have mutants, which spares parsing every file."""
     draw.shuffle(lines)
     places = {}
     sample = []
@@ -90,8 +109,9 @@ def is_caught(tree, file):
     """Run the matching tests of a mutated file in a copy of the working tree: the nearest first, then its importers."""
     area = file.parts[1]
     folders = [Path("tests", *file.parts[1:end]) for end in range(len(file.parts) - 1, 1, -1)]
+    folders += RELATED_TESTS.get(area, ())
     own = sorted((tree / "tests" / area).rglob(f"test_*{file.stem}*.py"))
-    tests = [path for folder in (*folders, *AREAS[area]) for path in sorted((tree / folder).rglob("test_*.py"))]
+    tests = [path for folder in folders for path in sorted((tree / folder).rglob("test_*.py"))]
     module = re.escape(".".join(file.with_suffix("").parts))
     tests += [
         path for path in sorted((tree / "tests").rglob("test_*.py")) if re.search(rf"from {module} ", path.read_text())
@@ -104,7 +124,8 @@ def is_caught(tree, file):
             return process.wait(TIMEOUT_SECONDS) != 0
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
-            return True
+            print(f"The tests of {file} timed out.", flush=True)
+            return False
 
 
 def try_mutant(mutant, trees):
@@ -129,13 +150,17 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=100)
-    parser.add_argument("--areas", nargs="+", choices=AREAS, default=list(AREAS))
+    scope = parser.add_mutually_exclusive_group()
+    scope.add_argument("--areas", nargs="+", choices=AREAS, default=list(AREAS))
+    scope.add_argument("--since", metavar="COMMIT")
     parser.add_argument("--jobs", type=int, default=2)
     args = parser.parse_args()
+    pools = {"new": list_new_lines(args.since)} if args.since else {area: list_lines(area) for area in args.areas}
     sample = []
-    for index, area in enumerate(args.areas):
-        count = len(range(index, args.count, len(args.areas)))
-        sample += draw_sample(area, count, random.Random(f"{args.seed}/{area}"))
+    for index, (name, lines) in enumerate(pools.items()):
+        count = len(range(index, args.count, len(pools)))
+        sample += draw_sample(lines, count, random.Random(f"{args.seed}/{name}"))
+    totals = Counter(mutant.file.parts[1] for mutant in sample)
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(args.jobs) as pool:
         trees = Queue()
         for job in range(args.jobs):
@@ -146,12 +171,11 @@ def main():
                 shutil.copy(file, tree)
             trees.put(tree)
         # Otherwise, every mutant would count as caught.
-        failures = pool.map(lambda area: is_caught(tree, Path("simdist", area, "__init__.py")), args.areas)
-        for area, fails in zip(args.areas, failures, strict=True):
+        failures = pool.map(lambda area: is_caught(tree, Path("simdist", area, "__init__.py")), totals)
+        for area, fails in zip(totals, failures, strict=True):
             if fails:
                 sys.exit(f"The tests of {area} fail without a mutation.")
         results = list(pool.map(lambda mutant: try_mutant(mutant, trees), sample))
-    totals = Counter(mutant.file.parts[1] for mutant in sample)
     caught = Counter(mutant.file.parts[1] for mutant, result in zip(sample, results, strict=True) if result)
     print(f"Caught {caught.total()} of {totals.total()}:", ", ".join(f"{x} {caught[x]}/{totals[x]}" for x in totals))
 
