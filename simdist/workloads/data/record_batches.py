@@ -75,7 +75,8 @@ class RecordBatches:
         self._encoded: dict[int, EncodedRecord] = {}
         chats = [record.example for record in self.records if isinstance(record.example, Conversation)]
         self.tokenizer: Any = open_tokenizer() if chats else None
-        if not all(chat.plain for chat in chats) and self.tokenizer.chat_template is None:
+        needs_template = not all(chat.plain for chat in chats)
+        if needs_template and self.tokenizer is not None and self.tokenizer.chat_template is None:
             self.tokenizer.chat_template = DEFAULT_TEMPLATE
             self.notes += ("the tokenizer has no chat template, so messages become lines of 'role: content'",)
         self._training, held_out = _split(records, validation_batches)
