@@ -11,7 +11,6 @@ from simdist.codecs.config import get_cached_codec
 from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
-from simdist.optimizers.matrix_gather import FullMatrixMixin
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
@@ -143,8 +142,7 @@ def reset_form(scenario: Scenario) -> dict[str, str]:
     ``form: gather`` suits a study without shards, but on a real cluster it makes every shard repeat all the work.
     The forms send different tensors, so the form stays if the method compresses those below 16 bits.
     """
-    optimizer = scenario.optimizer
-    if not isinstance(optimizer, FullMatrixMixin) or optimizer.form == "owner":
+    if getattr(scenario.optimizer, "form", None) not in ("gather", "replicated"):
         return {}
     field = type(scenario.optimizer).model_fields.get("form")
     has_owners = field is not None and field.default == "owner"  # a user's class may implement only one form
