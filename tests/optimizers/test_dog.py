@@ -106,7 +106,8 @@ def test_runs_resume_reshard_and_match_their_plan():
 
 def test_separate_updates_are_rejected_instead_of_becoming_layerwise():
     model = nn.Linear(3, 2)
-    optimizer = RuleOptimizer(model, DoG())
+    with pytest.warns(UserWarning, match="prepare_step"):
+        optimizer = RuleOptimizer(model, DoG())
     model(torch.ones(3)).sum().backward()
     with pytest.raises(InputError, match="layerwise"):
         optimizer.step()
