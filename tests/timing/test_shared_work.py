@@ -122,7 +122,7 @@ def test_repeated_steps_are_not_simulated_again(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_only_collectives_on_changed_links_are_timed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    topology._recent_networks.clear()  # a network of an earlier test may have routes that are no longer shared
+    forget_networks()
     shared, faster = SharedResults(), override(ISLANDS, {"network.bandwidth": 7e9})
     expected = describe(build_step_simulator(faster).simulate(STEP))
     build_step_simulator(ISLANDS, shared=shared).simulate(STEP)
