@@ -158,7 +158,7 @@ def test_the_command_loads_a_users_class_only_with_trust(call, folder, compariso
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("key", "value"), [("optimizer.lr", 0.1), ("wire.outer", "sign"), ("wire", {"grads": "int8"})])
+@pytest.mark.parametrize(("key", "value"), [("optimizer.lr", 0.1), ("wire.grads", "sign"), ("wire", {"grads": "int8"})])
 def test_settings_that_would_change_a_method_are_rejected(study, key, value):
     with pytest.raises(InputError, match=f"^{key}.*multipliers"):
         study.at_size(MODEL, {**SMALL, key: value}, **CLUSTER)
