@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -32,6 +33,8 @@ from tests.warm_python import WARM_PYTHON, WarmPython  # noqa: E402
 
 torch.set_num_threads(1)
 register_offline_stores()
+# Without any handler, the warnings that libraries log would appear in the error output that tests check.
+logging.getLogger().addHandler(logging.NullHandler())
 
 # a shared machine may stall for seconds, which says nothing about the code
 settings.register_profile("simdist", deadline=None, derandomize=bool(os.environ.get("CI")))
