@@ -104,6 +104,7 @@ def test_language_models_train_on_their_own_file(tmp_path, workload):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_actors")
 def test_engines_and_resume_agree(tmp_path):
     scenario = make_scenario(
         workload={**TEXT, "partition": {"alpha": 0.1}},

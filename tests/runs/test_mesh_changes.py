@@ -122,6 +122,7 @@ def test_a_refused_mesh_changes_nothing(tmp_path, first, second, cause) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
 def test_stacked_ray_actors_resume_a_checkpoint_of_another_mesh(tmp_path) -> None:
     unbroken, moved = train(tmp_path / "unbroken", steps=6), train(tmp_path / "moved")
     resume(moved, 4, WIDER | {"engine": {"name": "ray", "actors": 2, "block": "stacked"}})

@@ -97,7 +97,7 @@ def measure_plan(scenario):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.limit(5)
+@pytest.mark.limit(4)
 @pytest.mark.parametrize(("key", "name"), CASES)
 def test_copy_and_subclass_tie_with_the_original(key, name, tmp_path):
     rng = random.Random(f"{key} {name}")

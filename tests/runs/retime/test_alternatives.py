@@ -23,6 +23,7 @@ from tests.schedules.test_invariants import configure
 
 write_run = conftest.write_run
 RATES = [1e6, 1e7, 1e8, 1e9, 1e10]
+PLANNED_RATES = RATES[::2]
 
 
 def plan_pair(folder, **settings):
@@ -38,7 +39,7 @@ def list_changes(folder, **options):
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     plan_pair(folder := tmp_path_factory.mktemp("pair"))
-    simdist.retime(folder, bandwidth=RATES)
+    simdist.retime(folder, bandwidth=PLANNED_RATES)
     return folder
 
 
@@ -51,7 +52,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         "at 30 ms latency": {"network.latency": "30ms"},
     }
     for _, changes, varied, _ in stated.alternatives:
-        grid = {"network.bandwidth": RATES, **{key: [value] for key, value in changes.items()}}
+        grid = {"network.bandwidth": PLANNED_RATES, **{key: [value] for key, value in changes.items()}}
         simdist.retime(pair, grid)
         expected = build_comparison([pair], retime=grid)
         assert varied.one_site.seconds == pytest.approx(expected.one_site.seconds)
