@@ -1,6 +1,7 @@
 """Lockstep collectives whose size differs between process groups equal those of the event engine."""
 
 import json
+import shutil
 from dataclasses import replace
 
 import pandas as pd
@@ -36,13 +37,18 @@ CASES = {
 }
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def train(tmp_path_factory):
     def train(settings, on_step=None):
         folder = tmp_path_factory.mktemp("unequal") / "run"
         return simdist.run(make_scenario(settings), folder, progress=False, on_step=on_step)
 
     return train
+
+
+@pytest.fixture(scope="module")
+def one_step(train):
+    return train({**ROWS, "steps": 1})
 
 
 def list_rows(run, keys):
@@ -79,11 +85,10 @@ def test_retiming_and_resuming_are_exact(train):
     assert retimed.ledger.equals(fresh.ledger)
 
 
-def test_trace_shows_each_workers_own_bytes(train):
-    run = train({**ROWS, "steps": 1})
-    sizes = run.ledger.query("tensor == 'embed.weight' and axis == 'replicas'").payload_bytes.tolist()
+def test_trace_shows_each_workers_own_bytes(one_step):
+    sizes = one_step.ledger.query("tensor == 'embed.weight' and axis == 'replicas'").payload_bytes.tolist()
     assert len(set(sizes)) > 1
-    assert {(shard, size) for shard, size in enumerate(sizes)} <= list_traced_bytes(run)
+    assert {(shard, size) for shard, size in enumerate(sizes)} <= list_traced_bytes(one_step)
 
 
 @pytest.mark.slow
@@ -160,8 +165,8 @@ def test_stored_steps_share_their_unchanged_waves():
 
 
 @pytest.mark.parametrize("damage", [lambda ops: ops[:-1], lambda ops: (replace(ops[0], axis="shards"), *ops[1:])])
-def test_damaged_groups_are_rejected(damage, train):
-    run = train({**ROWS, "steps": 1})
+def test_damaged_groups_are_rejected(damage, one_step, tmp_path):
+    run = simdist.load(shutil.copytree(one_step.folder, tmp_path / "run"))
     file = run.folder / "program.json"
     (step,) = ProgramFile.from_plain(json.loads(file.read_text("utf-8"))).ops()
     program = ProgramFile()

@@ -16,7 +16,8 @@ ELEMENTS = frameworks.WIDTH**2
 @pytest.mark.parametrize(
     ("framework", "variables", "reduced"),
     [
-        *((name, {}, 2 * 4 * ELEMENTS) for name in ("trainer", "accelerate", "lightning")),
+        *((name, {}, 2 * 4 * ELEMENTS) for name in ("trainer", "lightning")),
+        pytest.param("accelerate", {}, 2 * 4 * ELEMENTS, marks=pytest.mark.exhaustive),  # Trainer uses its DDP
         ("accelerate", FSDP, 2 * ELEMENTS),
     ],
 )

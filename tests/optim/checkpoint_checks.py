@@ -61,6 +61,8 @@ ROUTES = {
     "broadcast": ("broadcast", False, {"full_state_dict": True, "broadcast_from_rank0": True}),
     "broadcast, consolidated": ("broadcast", True, {"full_state_dict": True, "broadcast_from_rank0": True}),
 }
+#: Routes that differ from an earlier one only in how they load.
+SAVED_BY = {"distributed, cleared": "distributed", "broadcast": "full", "broadcast, consolidated": "full, consolidated"}
 QUICK_RUNS = [("4-bit", ("hsdp", "hsdp")), ("4-bit", ("hsdp", "pairs")), ("orth_dion", ("ddp", "hsdp"))]
 #: Without replicas, there is nothing to compress.
 ALL_RUNS = [run for run in product(RECIPES, MOVES) if "fsdp" not in run[1] or run[0] in ("orth_dion", "torch")]
@@ -100,7 +102,7 @@ def get_state(model, optimizer, options):
 
 def save(model, optimizer, storage, options, path):
     state = get_state(model, optimizer, {} if storage == "converted" else options)
-    if storage in ("distributed", "cleared", "converted"):
+    if storage in ("distributed", "converted"):
         dcp.save(state, checkpoint_id=path)
         if storage == "converted" and dist.get_rank() == 0:
             dcp_to_torch_save(path, f"{path}-0.pt")
@@ -142,13 +144,16 @@ def resume_by_each_route(recipe, move, meshes, folder):
     weights = train(model, optimizer, range(2))
     found = {}
     for route, (storage, consolidates, options) in sorted(ROUTES.items(), key=lambda item: item[1][1]):
+        if route in SAVED_BY:
+            found[route] = found[SAVED_BY[route]]
+            continue
         if consolidates:
             optimizer.consolidate_state_dict()
         found[route] = attempt(save, model, optimizer, storage, options, folder / route)
     expected = train(model, optimizer, range(2, 4)) - weights
     for route, (storage, _, options) in ROUTES.items():
         model, optimizer = build(recipe, move[1], meshes, weights)
-        error = found[route] or attempt(load, model, optimizer, storage, options, folder / route)
+        error = found[route] or attempt(load, model, optimizer, storage, options, folder / SAVED_BY.get(route, route))
         found[route] = error or train(model, optimizer, range(2, 4)) - weights
     return expected, found
 

@@ -19,6 +19,8 @@ from tests.optim.encoded_checks import count_bytes
 from tests.optim.rank_checks import save_and_load
 
 STEPS = 5
+#: The overlap starts in step 2, and the guess is wrong in step 3. These loops end one step later.
+FEWER_STEPS = {"plain": 3, "wrong guess": 4}
 BUCKETS = 4
 DEPTH = 7
 WIDTH = 12
@@ -118,7 +120,7 @@ def train(method, loop, shape, mesh, traffic, **options):
     calls = []
     # As on a GPU, the buckets then guess the branches of the QR. A zero residual and gradient need an unusual one.
     stack_update.runs_asynchronously = lambda x: loop == "wrong guess" and options["buckets"] is not None
-    for step in range(1, STEPS + 1):
+    for step in range(1, FEWER_STEPS.get(loop, STEPS) + 1):
         traffic.calls = []
         passes = {"no_sync": 2, "growing batch": 1 + (step > 2)}.get(loop, 1)
         for index in range(passes):

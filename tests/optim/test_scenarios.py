@@ -9,7 +9,7 @@ from simdist.optim import build_optimizer
 from simdist.optim.uncarried_settings import UNCARRIED
 from simdist.scenario.loading import override
 from tests.optim import scenario_checks
-from tests.optim.scenario_checks import RESUMED, ROUTES, RUNS, STEPS, make_model, make_scenario
+from tests.optim.scenario_checks import MAIN_RUNS, RESUMED, ROUTES, RUNS, STEPS, make_model, make_scenario
 from tests.optim.torchrun import run_torchrun
 from tests.optim.trainer_checks import compute_loss, draw_batch
 
@@ -21,9 +21,9 @@ WITHOUT_EFFECT_ON_THE_METHOD |= {"checkpoint", "accumulate_sync", "activation_ch
 
 
 @pytest.fixture(scope="module")
-def ranks(tmp_path_factory):
+def ranks(tmp_path_factory, pytestconfig):
     folder = tmp_path_factory.mktemp("scenarios")
-    run_torchrun(4, scenario_checks.__file__, folder)
+    run_torchrun(4, scenario_checks.__file__, folder, "all" if pytestconfig.getoption("--all-cases") else "main")
     return [torch.load(folder / f"{rank}.pt") for rank in range(4)]
 
 
@@ -32,6 +32,7 @@ def make_single(name, **settings):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=[f"^{name}-{shards}$" for name, shards in MAIN_RUNS])
 @pytest.mark.parametrize(("name", "shards"), RUNS)
 def test_ranks_make_the_updates_and_send_the_bytes_of_the_scenario(ranks, name, shards, tmp_path):
     run = simdist.run(make_scenario(name, shards), tmp_path, progress=False)

@@ -18,10 +18,14 @@ def ranks(tmp_path_factory):
     return [torch.load(folder / f"{rank}.pt") for rank in range(4)]
 
 
-@pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own hook"])
-def test_updates_match_one_process_and_only_a_second_reduction_warns(ranks, setup):
+@pytest.fixture(scope="module")
+def expected():
     model = Net()
-    expected = train(model, OrthDion(model, **SETTINGS), range(4))
+    return train(model, OrthDion(model, **SETTINGS), range(4))
+
+
+@pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own hook"])
+def test_updates_match_one_process_and_only_a_second_reduction_warns(ranks, expected, setup):
     is_averaged = setup == "own hook"
     assert torch.equal(ranks[0][setup]["grad"], ranks[2][setup]["grad"]) == is_averaged
     for found in ranks:

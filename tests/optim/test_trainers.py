@@ -22,7 +22,8 @@ TRAINERS_OWN_BYTES = 100
 
 
 def train_on_ranks(folder, ranks, module, *names):
-    run_torchrun(ranks, trainer_checks.__file__, folder, f"tests.optim.{module}", *names)
+    preloaded = ["transformers.trainer", "transformers.models.llama.modeling_llama"] if module == "ddp_trainers" else []
+    run_torchrun(ranks, trainer_checks.__file__, folder, f"tests.optim.{module}", *names, preloaded=preloaded)
     return [torch.load(folder / f"{rank}.pt") for rank in range(ranks)]
 
 

@@ -57,7 +57,8 @@ def test_two_replicas_match_a_dense_implementation(feedback, shards, is_hook):
     "codec",
     ["bf16", "int4(bucket=8)", "sign", "topk(k=10)", "fp8_e4m3", "qsdp", "randk(k=9, values=fp64)", "threshold"],
 )
-@pytest.mark.parametrize("mesh", [MeshShape(2, 1), MeshShape(3, 2)], ids=str)
+@pytest.mark.parametrize("mesh", [MeshShape(2, 1), MeshShape(3, 2)], ids=["whole", "sharded"])
+@pytest.mark.exhaustive(keep=["sharded", "bf16", "int4"])
 def test_residual_holds_all_that_was_not_delivered(codec, mesh):
     if codec == "threshold":  # the test driver needs equal sizes in all groups
         mesh = MeshShape(mesh.replicas, 1)

@@ -92,7 +92,7 @@ def test_correct_optimizer_that_synchronizes_replicas_passes_or_is_reported(meth
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.limit(2)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_built_in_optimizer_passes_the_checks_of_its_updates(case):
     # The catalog lists the methods that are exact and yet depend on the shards.

@@ -164,7 +164,9 @@ def test_matrix_work_is_never_taken_for_none(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-def test_none_of_torchs_own_samples_raises_a_false_alarm(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_none_of_torchs_own_samples_raises_a_false_alarm(
+    monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
+) -> None:
     """PyTorch tests each of its 600 functions on samples of its own: none does unknown work, and every formula fits.
 
     Its list asks for a package that only its test runner needs.
@@ -178,13 +180,14 @@ def test_none_of_torchs_own_samples_raises_a_false_alarm(monkeypatch: pytest.Mon
     # Seeding the generators of absent devices formats a stack trace for each, also at every sample.
     monkeypatch.setattr(torch, "manual_seed", torch.default_generator.manual_seed)
     unknown: dict[str, str] = {}
+    count = 20 if pytestconfig.getoption("--all-cases") else 6
     for op in op_db:
         floats = torch.float32 in op.dtypes
         if op.name.startswith("jiterator") or not op.dtypes:
             continue  # for GPUs
         dtype = torch.float32 if floats else min(op.dtypes, key=str)
         samples = op.sample_inputs("cpu", dtype, requires_grad=op.supports_autograd and floats)
-        for _, sample in zip(range(20), samples, strict=False):
+        for _, sample in zip(range(count), samples, strict=False):
             with FlopCounter() as counter:
                 out = op(sample.input, *sample.args, **sample.kwargs)
                 found = [y for y in torch.utils._pytree.tree_leaves(out) if isinstance(y, Tensor) and y.requires_grad]
