@@ -1,8 +1,4 @@
-"""Collectives among a subset of the replicas.
-
-PYTEST_DONT_REWRITE: a run backs up all that a custom schedule can reach, and rewritten assertions reach pytest's
-whole session, which takes over a minute to search.
-"""
+"""Collectives among a subset of the replicas."""
 
 from typing import ClassVar
 

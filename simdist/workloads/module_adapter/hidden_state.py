@@ -26,7 +26,7 @@ from simdist.workloads.user_rng_check import iter_code_names
 
 #: Packages that are not searched: their objects hold no state that affects the loss, or are too large.
 _OPAQUE = sys.stdlib_module_names | {
-    *("torch", "numpy", "simdist", "tqdm"),
+    *("torch", "numpy", "simdist", "tqdm", "pytest", "_pytest"),
     *("transformers", "peft", "accelerate", "datasets", "huggingface_hub"),
 }
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic)
