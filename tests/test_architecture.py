@@ -6,6 +6,7 @@ If a test fails, move the code, or change the rule here and in docs/architecture
 from __future__ import annotations
 
 import ast
+import gc
 import re
 import subprocess
 import sys
@@ -274,6 +275,16 @@ def imports_of(file: str) -> tuple[Import, ...]:
     return tuple(walk(tree_of(file), False, False))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _pause_garbage_collection() -> Iterator[None]:
+    """Keep the collector from rescanning the syntax trees, both here and in later tests."""
+    gc.disable()
+    yield
+    nodes_of.cache_clear()
+    tree_of.cache_clear()
+    gc.enable()
+
+
 def matches(file: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatch(file, pattern) for pattern in patterns)
 
@@ -434,8 +445,10 @@ def test_plotting_scripts_import_only_results() -> None:
 def test_libraries_are_confined_to_their_files() -> None:
     wrong = []
     for file in FILES + SCRIPTS:
+        if matches(file, COMPARISON_SCRIPTS):
+            continue
         for found in imports_of(file):
-            if found.typing_only or matches(file, COMPARISON_SCRIPTS):
+            if found.typing_only:
                 continue
             for library, users in LIBRARY_USERS.items():
                 if within(found.module, {library}) and not matches(file, users):

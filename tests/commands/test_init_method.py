@@ -24,7 +24,8 @@ def count_top_k_bytes(scenario, shapes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", METHODS)
-def test_template_passes_check_method(call, kind):
+def test_template_passes_check_method(call, kind, monkeypatch):
+    monkeypatch.setattr(f"{check_method.__module__}._LONG_STEPS", 48)  # no template has a period above 4
     assert call("init", "--method", kind)[0] == 0
     module = load_file(Path("method.py"))
     mesh, formula = ((2, 1), count_top_k_bytes) if kind == "compression" else ((2, 2), None)

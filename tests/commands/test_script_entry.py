@@ -17,6 +17,7 @@ from simdist.scenario.loading import override
 from simdist.studies.loading import load_study
 from simdist.studies.overrides import override_study
 from simdist.units import parse_size
+from tests.results.reporting.repeated_reports import share_one_site_plans
 from tests.runs.resumed_runs import call, keep_figures, report_quickly
 
 __all__ = ["call"]  # a fixture
@@ -149,6 +150,8 @@ def test_study_overrides_reach_every_method():
 @pytest.mark.slow
 def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python, monkeypatch, capsys):
     monkeypatch.delenv("COLUMNS", raising=False)
+    report_quickly(monkeypatch)
+    share_one_site_plans(monkeypatch)
     keep_figures(monkeypatch, "time_vs_bandwidth")
     small = [
         "steps=4",

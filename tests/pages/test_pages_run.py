@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from simdist.runs.site_specs import parse_cluster
+from tests.launcher.warm_host import fork_hosts
 from tests.pages.blocks import BLOCKS, FINE_TUNING, ROOT, SHELLS, Block, blocks_of, commands
 from tests.pages.not_run import reason
 from tests.pages.workspace import SHOWN, key_of, populate
@@ -27,15 +28,15 @@ pytestmark = pytest.mark.slow
 GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and block.page.startswith("docs/")})
 #: its blocks are independent, and have their own test
 PLANNING = "docs/plan.md"
+SMALL_MODEL = ["--set=workload.depth=1", "--set=workload.validation_batches=1"]
 #: Options for commands that two steps in the scenario files do not shorten enough. The demo reads the package's file.
 SHORTER = {
-    "simdist demo": [
-        "--set=steps=2",
-        "--set=workload.validation_batches=1",
-        "--set=workload.depth=1",
-        "--engine=stacked",
+    "simdist demo": [*SMALL_MODEL, "--set=steps=2", "--set=workload.width=16", "--engine=stacked"],
+    "simdist sweep": SMALL_MODEL,
+    "simdist study": [
+        *("--set=seeds=[0]", "--set=tuning.trials=3"),
+        *("--set=base.workload.validation_batches=1", "--set=base.mesh.replicas=2"),
     ],
-    "simdist study": ["--set=seeds=[0]", "--set=tuning.trials=3", "--set=base.workload.validation_batches=1"],
 }
 #: bytes and simulated seconds, the same on every processor; losses, and what follows from them, have no unit or a blank
 _EXACT = re.compile(r"\b[\d.]+(?:[kMGT]?B|[mun]?s)\b")
@@ -67,9 +68,10 @@ def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
 @pytest.mark.parametrize("page", [page for page in GUIDES if page != PLANNING])
 def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_path: Path) -> None:
     populate(tmp_path, page)
-    for block in blocks_of(page):
-        if block.language in SHELLS and block not in FINE_TUNING:
-            run(block)
+    with fork_hosts():
+        for block in blocks_of(page):
+            if block.language in SHELLS and block not in FINE_TUNING:
+                run(block)
 
 
 # A ranking takes up to a minute, so CI runs only the first.

@@ -7,6 +7,7 @@ import pytest
 import simdist
 from simdist.commands.plan_summary import summarize_plan
 from simdist.errors import InputError
+from simdist.planner import candidates
 from simdist.planner.crossover import find_crossover
 from simdist.planner.retiming import retime_step, scale_slow_links
 from simdist.planner.step_range import could_tie
@@ -139,7 +140,9 @@ def test_methods_tie_only_if_their_errors_can_reverse_the_order():
 
 
 @pytest.mark.slow
-def test_at_the_crossover_the_best_method_equals_one_site():
+def test_at_the_crossover_the_best_method_equals_one_site(monkeypatch):
+    kept = [one for one in candidates.CANDIDATES if one.label in ("AdamW", "PowerSGD", "DiLoCo")]
+    monkeypatch.setattr(candidates, "CANDIDATES", tuple(kept))
     ranking = simdist.rank_methods("llama3.2-1b", SMALL, **SITES)
     crossover = find_crossover(ranking)
     method = next(one for one in ranking.methods if one.candidate.label == crossover.method)

@@ -108,7 +108,8 @@ def test_every_optimizer_and_compressor_has_the_bytes_and_time_of_a_run(changes,
     ],
 )
 def test_start_ups_and_periods_have_the_bytes_and_time_of_a_run(name, changes, startup, period, tmp_path):
-    scenario = configure(name, **changes)
+    # FedAvg needs one more replica for its server.
+    scenario = override(configure(name, **changes), {"mesh.replicas": 3 if name == "fedavg" else 2})
     found = check_against_run(scenario, tmp_path, scenario.lockstep and not scenario.schedule.drains)
     assert found == (found[0] if startup is None else startup, period or found[1])
 

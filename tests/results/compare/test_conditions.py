@@ -16,12 +16,13 @@ from simdist.results.figures import comparison as figures
 from simdist.results.reporting import html_report
 from simdist.studies.comparison import build_comparison
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
+from tests.results.reporting.repeated_reports import print_latex, share_one_site_plans
 from tests.runs.resumed_runs import report_quickly
 
 DATAFLOW = {"overlap.policy": "dataflow"}
 #: The settings of the two sides, and the condition that must be named; None if retiming removes the advantage.
 ADVANTAGES = {
-    "larger model": ({"workload.depth": 3}, {}, "model and data"),
+    "larger model": ({"workload.depth": 2}, {}, "model and data"),
     "more replicas": ({"mesh.replicas": 4}, {}, "global batch"),
     "larger micro-batch": ({"workload.batch": 8}, {}, "global batch"),
     "more steps": ({}, {"steps": 150}, "tokens"),
@@ -44,6 +45,7 @@ def collect_outputs(folder, capsys, monkeypatch):
         return []
 
     report_quickly(monkeypatch)
+    share_one_site_plans(monkeypatch)
     monkeypatch.setattr(html_report, "draw_all", draw_one_figure)
     capsys.readouterr()
     data = report_command([folder], None, csv=folder / "csv")
@@ -52,7 +54,7 @@ def collect_outputs(folder, capsys, monkeypatch):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         simdist.load(folder).time_to_target()
-    report_command([folder], None, latex=True)
+    print_latex([folder])
     latex = capsys.readouterr()
     table = folder / "csv" / "conditions.csv"
     outputs = {
@@ -82,11 +84,11 @@ def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, c
     labels = ["AdamW", "Orth-Dion"]
     if not other.keys() & {"clip_grad_norm", "overlap.policy"}:
         draw.shuffle(labels)
-    sides = dict(zip(labels, (favored, other), strict=True))
+    sides = {label: {"workload.depth": 1, **side} for label, side in zip(labels, (favored, other), strict=True)}
     rates = {label: draw.uniform(0.02, 0.03) for label in labels}
     runs = {label: plan_run(tmp_path, label, rates[label], **settings) for label, settings in sides.items()}
     if condition == "tuning":
-        plan_run(tmp_path / "tuned", labels[0], 0.01, **{"optimizer.lr": 0.5})
+        plan_run(tmp_path / "tuned", labels[0], 0.01, **sides[labels[0]], **{"optimizer.lr": 0.5})
     data, outputs, names = collect_outputs(tmp_path, capsys, monkeypatch)
 
     if condition is None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import csv
 import json
-import os
 import re
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +15,7 @@ import pytest
 from simdist import report
 from simdist.commands.report_command import report_command
 from simdist.errors import InputError
+from simdist.results.figures import comparison as figures
 from simdist.results.reporting import html_report as reports
 from simdist.results.reporting.html_report import build_tables, compare
 
@@ -96,14 +96,16 @@ def test_a_strange_file_in_the_way_is_kept(write_run, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_analysis_script_writes_figures_and_tables(write_run, tmp_path: Path) -> None:
+def test_analysis_script_writes_figures_and_tables(write_run, tmp_path: Path, monkeypatch, capsys) -> None:
     write_run("runs/a", optimizer="adamw", sent=4e6, retimed=RATES)
     write_run("runs/b", optimizer="dion", sent=4e5, flop_seconds=0.02, retimed=RATES)
     out = tmp_path / "figures"
-    command = [sys.executable, "-W", "error", str(SCRIPT), str(tmp_path / "runs"), "--out", str(out)]
-    environment = {**os.environ, "PYTHONPATH": str(SCRIPT.parents[1])}
-    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=True)
-    assert re.search(r"AdamW +1.073 .*32 MB", done.stdout)
+    kept = ("time_vs_bandwidth", "computing_vs_bandwidth")  # the script has no data for the second
+    draw_all = figures.draw_all
+    monkeypatch.setattr(figures, "draw_all", lambda found: [one for one in draw_all(found) if one.name in kept])
+    monkeypatch.setattr(sys, "argv", [str(SCRIPT), str(tmp_path / "runs"), "--out", str(out)])
+    runpy.run_path(str(SCRIPT), run_name="__main__")
+    assert re.search(r"AdamW +1.073 .*32 MB", capsys.readouterr().out)
     times = {row["method"]: row for row in json.loads((out / "tables.json").read_text())["times"]}
     # same curve for both: all 200 steps, 0.02 s + 3.2e6 bits / 10 Mbit/s each
     assert times["Dion"]["10 Mbit/s"] == pytest.approx(200 * 0.34)

@@ -20,6 +20,7 @@ from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import NO_SITES
 from simdist.units import parse_rate
 from tests.results.reporting.planned_runs import OPTIMIZERS, plan_run, retime_to_target
+from tests.results.reporting.repeated_reports import print_latex, share_one_site_plans
 from tests.runs.resumed_runs import keep_figures, report_quickly
 
 RATES = [1e6, 1e8, 1e10]
@@ -101,6 +102,7 @@ def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch)
         return [*drawn.values()]
 
     report_quickly(monkeypatch)
+    share_one_site_plans(monkeypatch)
     monkeypatch.setattr(html_report, "draw_all", draw_main_figures)
     prepare_report_runs([folder], folder, NO_SITES, {}, grid, print)
     capsys.readouterr()
@@ -160,7 +162,7 @@ def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch)
 
 def read_latex(paths, grid, capsys):
     """Return the cells of each row of the table for a paper."""
-    report_command(paths, None, latex=True, retime=grid)
+    print_latex(paths, retime=grid)
     body = capsys.readouterr().out.partition("\\midrule\n")[2].partition("\\bottomrule")[0]
     return [[cell.strip(" \\") for cell in line.split("&")] for line in body.splitlines()]
 

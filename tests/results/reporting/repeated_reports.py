@@ -1,0 +1,24 @@
+"""Shortcuts for tests that ask for several outputs of the same runs."""
+
+from unittest import mock
+
+from simdist.commands import report_command as command
+from simdist.planner import one_site_run
+
+
+def share_one_site_plans(monkeypatch):
+    """Plan each distinct scenario on one site once, instead of for every comparison."""
+    plan_one_site, plans = one_site_run.plan_one_site, {}
+
+    def plan_once(scenario):
+        if (key := repr(scenario.to_dict())) not in plans:
+            plans[key] = plan_one_site(scenario)
+        return plans[key]
+
+    monkeypatch.setattr(one_site_run, "plan_one_site", plan_once)
+
+
+def print_latex(paths, **options):
+    """Print a report's LaTeX without writing its page and figures again."""
+    with mock.patch.object(command, "write_report"):
+        command.report_command(paths, None, latex=True, **options)
