@@ -8,7 +8,8 @@ from simdist.planner import one_site_run
 
 def share_one_site_plans(monkeypatch):
     """Plan each distinct scenario on one site once, instead of for every comparison."""
-    plan_one_site, plans = one_site_run.plan_one_site, {}
+    plan_one_site = one_site_run.plan_one_site
+    plans = {}
 
     def plan_once(scenario):
         if (key := repr(scenario.to_dict())) not in plans:
