@@ -38,7 +38,9 @@ class LossCaller:
         to_arguments: Callable[[Any], Any] | None = None,
     ) -> None:
         self._to_arguments = to_arguments
-        self._model, self._path, self.target = model, loss, target
+        self._model = model
+        self._path = loss
+        self.target = target
         self.function = None if loss is None else _resolve_loss(loss)
 
     def loss(self, called: Callable[..., Any], batch: Any) -> Tensor:
