@@ -70,7 +70,8 @@ class EqualPlanner:
             facts[BATCH] = {f"{estimate.counted[1]} per step": Amount(estimate.global_batch)}
             mesh = estimate.scenario.mesh
             # Methods on one mesh share a search, but some cannot be planned with the tensor parallelism that it chose.
-            if (mesh.replicas, mesh.stages) == (shared.replicas, shared.stages):
+            has_all_workers = estimate.scenario.workers == baseline.scenario.workers
+            if has_all_workers and (mesh.replicas, mesh.stages) == (shared.replicas, shared.stages):
                 facts[LAYOUT] = {"mesh.tensor": min(mesh.tensor, shared.tensor)}
             rivals[label] = Rival({"method": label}, facts)
         return find_differences(rivals)

@@ -43,7 +43,7 @@ def compare_plans(
     aliases: Mapping[str, str] = {},
     keep_forms: bool = False,
 ) -> RealSizeComparison:
-    """Plan each method on all sites, and on one if its losses would be the same there.
+    """Plan each method on all sites, and on one site in a layout that gives the same losses.
 
     Args:
         cluster: the model and cluster; its own method is ignored.
@@ -68,6 +68,7 @@ def compare_plans(
     plans: dict[str, RunEstimate] = {}
     left_out: dict[str, str] = {}
     fixed_settings = {}
+    exact = []
 
     def add_choice(label: str, method: str, estimate: RunEstimate, settings: dict[str, Any], alone: bool) -> None:
         if not estimate.memory.fits():
@@ -97,10 +98,12 @@ def compare_plans(
             add_choice(label, method, estimate, {**candidate.settings, **fit.settings}, False)
             if multipliers[method].source != "given" and (fixed := list_fixed_settings(scenario)):
                 fixed_settings[label] = fixed
+            if is_exact(scenario):
+                exact.append(label)
             name = f"{label}, one site alone"
-            if label in aliases or not has_slow_links or not is_exact(scenario):
+            if label in aliases or not has_slow_links:
                 continue
-            if site := plan_best_site(scenario, simulators, planner):
+            if site := plan_best_site(scenario, simulators, planner, keep_replicas=label not in exact):
                 add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
         except InputError as error:
             left_out[name] = str(error)
@@ -109,9 +112,7 @@ def compare_plans(
     if all(multipliers[choice.method].bound == "lower" for choice in choices.values()):
         raise InputError(" ".join(["got no method that reaches the baseline's loss and can be planned.", *notes]))
     if has_slow_links and not any(choice.is_one_site for choice in choices.values()):
-        notes.append(
-            "One site alone is not shown, and may be faster. It needs a synchronous method without compression."
-        )
+        notes.append("One site alone is not shown, and may be faster.")
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
@@ -133,7 +134,7 @@ def compare_plans(
         choices, multipliers, base.name, baseline.parameters, tokens or DEFAULT_TOKENS, unit, bandwidth, setup
     )
     differences = planner.find_differences(plans, baseline)
-    return replace(comparison, fixed_settings=fixed_settings, differences=differences, notes=notes)
+    return replace(comparison, fixed_settings=fixed_settings, exact=exact, differences=differences, notes=notes)
 
 
 def reset_form(scenario: Scenario) -> dict[str, str]:

@@ -240,11 +240,10 @@ def _add_study(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
             "before their schedules end. Give the study budgets, such as [0.5, 1, 2], to use finished runs."
         )
-    exact = {choice.method for choice in comparison.choices.values() if choice.is_one_site}
     replicas = {
         label: str(study.first_runs[name].scenario.get("mesh", {}).get("replicas", 1))
         for label, name in names.items()
-        if label in comparison.choices and label not in exact
+        if label in comparison.choices and label not in comparison.exact
     }
     for count, labels in group_by_reason(replicas).items():
         if count != str(cluster.mesh.replicas):

@@ -19,6 +19,7 @@ from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
+from simdist.scenario.overrides import override
 from simdist.studies.real_size import carry_settings, complete_link
 from tests.runs.resumed_runs import call
 
@@ -95,8 +96,9 @@ def test_times_equal_the_planned_steps_times_the_measured_tokens(study, comparis
 
 
 @pytest.mark.slow
-def test_only_exact_methods_run_on_one_site_and_differences_are_stated(comparison):
+def test_only_exact_methods_fit_a_site_of_one_gpu_and_differences_are_stated(comparison):
     assert [one.method for one in comparison.choices.values() if one.is_one_site] == ["AdamW", "Muon", "Mine"]
+    assert any("Sparse, one site alone" in note for note in comparison.notes)
     assert comparison.fixed_settings == {"Sparse": ["wire.grads=topk(k=25)"]}
     assert "global batch" in [one.condition.name for one in comparison.differences]
     assert comparison.choices["Sparse"].global_batch == 2 * comparison.choices["AdamW"].global_batch
@@ -220,6 +222,26 @@ def test_the_default_link_fills_only_what_is_missing(layout, given, link):
 def test_fixed_sizes_are_found(settings, fixed):
     [scenario] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER)).values()
     assert list_fixed_settings(scenario) == fixed
+
+
+def test_a_method_whose_losses_depend_on_its_replicas_keeps_them_on_one_site():
+    settings = {**SMALL, "mesh.shards": 2, "mesh.tensor": 1, "wire.grads": "bf16"}
+    [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": 2})).values()
+    methods = {"AdamW": {}, "8-bit": {"wire.grads": "int8"}}
+    multipliers = {"AdamW": TokenMultiplier(1.0), "8-bit": TokenMultiplier(0.5)}
+
+    comparison = compare_plans(cluster, methods, multipliers, settings)
+
+    alone = comparison.choices["8-bit, one site alone"]
+    plan = simdist.plan(override(cluster, {**methods["8-bit"], **alone.settings}))
+    assert plan.scenario.mesh.replicas == 2
+    assert plan.bottleneck_bytes_per_step == 0
+    assert plan.global_batch == comparison.choices["8-bit"].global_batch
+    assert alone.step_seconds[1e7] == pytest.approx(plan.step_seconds)
+    assert comparison.ranges[0].labels == ("8-bit, one site alone",)
+    assert comparison.choices["AdamW, one site alone"].settings["mesh.replicas"] == 1
+    assert comparison.exact == ["AdamW"]
+    assert not comparison.differences
 
 
 class GatheringMuon(Muon):

@@ -77,6 +77,7 @@ class RealSizeComparison:
         setup: the model and cluster, as heading -> text.
         measured_parameters: the size of the model on which multipliers were measured; None if it is unknown.
         fixed_settings: method -> its settings that do not grow with the model, so that it cannot be called a winner.
+        exact: the methods whose losses, and so multipliers, do not depend on the number of replicas.
         trends: method -> how its multiplier has left its band on a ladder, so that the band cannot decide.
         differences: the conditions that planning could not make equal.
         notes: caveats on the plans and the multipliers.
@@ -92,6 +93,7 @@ class RealSizeComparison:
     setup: Mapping[str, str] = field(default_factory=dict)
     measured_parameters: int | None = None
     fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    exact: Collection[str] = ()
     trends: Mapping[str, Trend] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
