@@ -51,7 +51,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
     inner = scenario.schedule.averages("shards", job)
     return [
         *task.notes,
-        *(() if scenario.network.trace is None else read_trace_file(scenario.network.trace).notes),
+        *_note_trace(scenario),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
         *([] if planned else suggest_stacking(scenario, task)),
@@ -104,6 +104,24 @@ def _note_spread_replicas(scenario: Scenario) -> Iterator[str]:
         yield (
             f"mesh.shards: a replica's {mesh.shards} shards span several sites of {network.site_size}, so FSDP's "
             f"gathers cross the slow links; set network.site_size={mesh.shards} for one replica per site"
+        )
+
+
+def _note_trace(scenario: Scenario) -> Iterator[str]:
+    """Yield the notes on a bandwidth trace, and a warning if it gives one rate to links that otherwise differ."""
+    if (trace := scenario.network.trace) is None:
+        return
+    parsed = read_trace_file(trace)
+    yield from parsed.notes
+    if trace.link is not None or not any(series.absolute and series.link == "*" for series in parsed.series):
+        return
+    network = scenario.network.network(scenario.workers)
+    rates = {network.links[link]: network.capacities[link] for link in network.link_of.values()}
+    if len(set(rates.values())) > 1:
+        slowest, *_, fastest = sorted(rates, key=rates.__getitem__)
+        yield (
+            f"network.trace replaces the bandwidth of every link, of {fastest!r} as well as the slower {slowest!r}; "
+            "set network.trace.link to a pattern for the measured links, or to '*' for all"
         )
 
 

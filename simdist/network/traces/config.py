@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from simdist.files.csv_reader import DecimalSeparator
 from simdist.network.bandwidth_variation import Period, PositiveSeconds
@@ -19,7 +19,7 @@ class BandwidthTrace(Settings):
       Unix timestamp, and times are then relative to it.
     - Either ``bandwidth`` (bit/s or a string such as ``"20Mbit/s"``, including packet headers like
       ``network.bandwidth``) or ``factor`` (a fraction of each link's nominal bandwidth). Zero is an outage.
-    - Optionally ``link``, a name or a pattern such as ``"*->switch"``. Without it, each row applies to all links.
+    - Optionally ``link``, a name or a pattern such as ``"*->switch"``. Without it, the setting ``link`` applies.
 
     A row applies until the next row for the same link, and unmatched links keep their bandwidth. Headings may include a
     unit (``time_ms``, ``throughput (Mbps)``). A table without a header has two columns, time and bandwidth, and
@@ -36,6 +36,8 @@ class BandwidthTrace(Settings):
         from_first_row: whether times are relative to the first row instead of to zero.
         bin: seconds over which mahimahi packets are averaged into a rate; None means 0.1.
         decimal: decimal separator, ``.`` or ``,``. Needed only if all numbers are ambiguous, such as 20.000.
+        link: name or pattern of the links that follow a file without a ``link`` column, such as ``*wan*`` for the links
+            between sites. None means all links, including those within a site.
     """
 
     path: AbsolutePath
@@ -46,3 +48,6 @@ class BandwidthTrace(Settings):
     from_first_row: bool = False
     bin: PositiveSeconds | None = None
     decimal: DecimalSeparator | None = None
+    link: str | None = None
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"link"})

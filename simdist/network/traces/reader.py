@@ -79,7 +79,12 @@ def read_trace_file(trace: BandwidthTrace) -> ParsedTrace:
         InputError: if the file is unreadable or malformed, does not start at time zero, leaves a link down permanently,
             or conflicts with the trace settings.
     """
-    return _parse(trace, read_table_text(Path(trace.path), "network.trace"))
+    parsed = _parse(trace, read_table_text(Path(trace.path), "network.trace"))
+    if trace.link is None:
+        return parsed
+    if any(series.link != "*" for series in parsed.series):
+        raise InputError(f"network.trace.link: got {trace.link!r}; expected null, because {trace.path} names its links")
+    return parsed._replace(series=[replace(series, link=trace.link) for series in parsed.series])
 
 
 @lru_cache(maxsize=1)

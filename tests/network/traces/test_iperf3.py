@@ -46,3 +46,16 @@ def test_intervals_are_replayed_and_repeat(name: str, rates: list[float]) -> Non
 def test_conflicts_are_rejected(name: str, settings: dict[str, Any], named: str) -> None:
     with pytest.raises(InputError, match=named):
         read_trace_file(BandwidthTrace(path=str(DATA / f"iperf3_{name}"), **settings))
+
+
+def test_only_the_selected_links_follow_a_trace():
+    trace = BandwidthTrace(path=str(DATA / "iperf3_tcp_server.txt"), link="*wan*")
+    variation = build_trace_variation(trace, ["site0->wan", "gpu0->server0"], np.array([1e6, 1e12]))
+    assert variation.factors(0.5) == pytest.approx([95.8, 1])
+
+
+def test_links_cannot_be_selected_for_a_file_that_names_them(tmp_path):
+    path = tmp_path / "trace.csv"
+    path.write_text("seconds,factor,link\n0,0.5,site0->wan\n")
+    with pytest.raises(InputError, match=r"network.trace.link: got 'wan->site0'"):
+        read_trace_file(BandwidthTrace(path=str(path), link="wan->site0"))
