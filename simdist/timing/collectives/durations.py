@@ -10,7 +10,6 @@ import numpy as np
 from simdist.network.array_types import Floats
 from simdist.network.bottleneck_links import Mask
 from simdist.network.capacity_cache import CapacityCache
-from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
 from simdist.timing.collectives.pipelined_durations import build_timed_rounds
 from simdist.timing.collectives.route_sets import Index
@@ -150,11 +149,7 @@ class CollectiveTimer:
         seconds = np.zeros(len(groups))
         for number, (group, own, plan, tail) in enumerate(zip(groups, rounds, plans, tails, strict=True)):
             if tail is not None:
-                [(transfers, _)] = own
-                links = [self._network.route(group[sender], group[receiver]).links for sender, receiver, _ in transfers]
-                routes = [tail._replace(links=own) for own in links]
-                sizes = [size for *_, size in transfers]
-                seconds[number] = drain(self._network.sharing, routes, sizes, clock + float(starts[number])).max()
+                seconds[number] = self.planner.simulate_stream(group, own, tail, clock + float(starts[number]))
                 continue
             course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
             for part in iter_segments(own, course.in_flight):

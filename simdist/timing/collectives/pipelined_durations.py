@@ -111,15 +111,17 @@ class StreamLoads:
         """Return the collective's duration in each process group if all groups send the traffic ``stream`` at once."""
         return np.maximum(self.together * stream.size + self._tails(stream), self.seconds(stream))
 
-    def tails(self, stream: Stream) -> list[Route]:
+    def tails(self, stream: Stream, varies: bool = False) -> list[Route]:
         """Return each process group's final latency and minimum send time for the collective described by ``stream``.
 
         Each pair is wrapped in a ``Route`` without links, because the network simulator takes that type. ``latency`` is
         the time from the last byte leaving to the collective's end. ``window`` encodes the minimum send time, which is
-        the duration on an idle network minus ``latency``. Busy links can make sending take longer.
+        the duration on an idle network minus ``latency``. Busy links can make sending take longer. If the bandwidth
+        ``varies``, it may exceed its nominal value, so only latencies and TCP windows set the minimum.
         """
         first, kind = self._group_classes
-        times = zip(self._tails(stream)[first].tolist(), self.seconds(stream)[first].tolist(), strict=True)
+        shortest = self._durations(stream, windows=not stream.as_known, bandwidths=not varies)
+        times = zip(self._tails(stream)[first].tolist(), shortest[first].tolist(), strict=True)
         routes = [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
         return [routes[index] for index in kind.tolist()]
 
@@ -130,11 +132,12 @@ class StreamLoads:
     def _tails(self, stream: Stream) -> Floats:
         return self._durations(stream, windows=False) - self.alone * stream.size
 
-    def _durations(self, stream: Stream, *, windows: bool) -> Floats:
+    def _durations(self, stream: Stream, *, windows: bool, bandwidths: bool = True) -> Floats:
         first, kind = self._group_classes
+        seconds_per_byte = self._near if stream.as_known else self.alone
         durations = []
         for group in first.tolist():
-            transfer_seconds = float((self._near if stream.as_known else self.alone)[group] * stream.size)
+            transfer_seconds = float(seconds_per_byte[group] * stream.size) if bandwidths else 0.0
             if windows:
                 transfer_seconds = max(transfer_seconds, self._window_limited_seconds(stream, group))
             durations.append(stream.seconds(transfer_seconds, self._latency[group, self._pair_of_edge]))

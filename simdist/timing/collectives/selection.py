@@ -8,11 +8,11 @@ from functools import lru_cache, partial
 import numpy as np
 
 from simdist.communication.algorithms import Collectives, GroupShape, Plan
-from simdist.communication.algorithms.base import validate_custom_plan
+from simdist.communication.algorithms.base import Rounds, validate_custom_plan
 from simdist.network.array_types import Floats
 from simdist.network.bottleneck_links import Mask
 from simdist.network.capacity_cache import CapacityCache
-from simdist.network.flow_simulator import Route
+from simdist.network.flow_simulator import Route, drain
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
 from simdist.settings import is_built_in
@@ -143,9 +143,20 @@ class AlgorithmSelector:
             stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
                 loads = self.load_cache.get_loads(groups[selected], stream.edges)
-                tails.update(zip(selected, loads.tails(stream), strict=True))
+                tails.update(zip(selected, loads.tails(stream, self._network.varies), strict=True))
         self._tails[key] = tuple(map(tails.get, range(len(groups))))
         return self._tails[key]
+
+    def simulate_stream(self, group: Sequence[int], rounds: Rounds, tail: Route, start: float = 0.0) -> float:
+        """Return the seconds of a fully pipelined collective that begins at time ``start`` on an idle network.
+
+        ``rounds`` comes from :func:`build_timed_rounds`, and ``tail`` from :meth:`stream_tails`.
+        """
+        [(transfers, _)] = rounds
+        links = [self._network.route(group[sender], group[receiver]).links for sender, receiver, _ in transfers]
+        routes = [tail._replace(links=own) for own in links]
+        sizes = [size for *_, size in transfers]
+        return float(drain(self._network.sharing, routes, sizes, start).max())
 
     def uncontended_seconds(
         self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan, read: Mask | None = None
@@ -159,6 +170,9 @@ class AlgorithmSelector:
             loads = self.load_cache.get_loads([group], stream.edges)
             if read is not None:
                 read[loads.links[0]] |= ~self._network.long_distance_mask[loads.links[0]] if stream.as_known else True
+            if self._network.varies and not stream.as_known:
+                [tail] = loads.tails(stream, varies=True)
+                return self.simulate_stream(group, build_timed_rounds(plan, op, payload_bytes, len(group), root), tail)
             return float(loads.seconds(stream)[0])
         if read is not None:
             read[:] = True

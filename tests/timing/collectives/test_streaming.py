@@ -179,3 +179,18 @@ def test_empty_collective_is_simulated_when_groups_share_links() -> None:
     compute = ComputeModel(1.0, (1.0,) * 16)
     simulator = StepSimulator(network, (2, 8), collectives_named("gloo"), compute)
     assert simulator.simulate(gather + step).duration > 0
+
+
+@pytest.mark.parametrize("rate", [1e8, 1e10])
+@pytest.mark.parametrize("window", [None, 100_000])
+def test_a_constant_trace_gives_the_times_of_its_rate(tmp_path, rate, window):
+    path = tmp_path / "trace.csv"
+    path.write_text(f"seconds,bandwidth\n0,{rate:.0f}bit/s\n")
+    constant = Star(bandwidth=rate, latency=1e-4, window=window)
+    traced = Star(bandwidth=1e9, latency=1e-4, window=window, trace={"path": str(path)})
+    expected = pytest.approx(seconds(constant, 4, "nccl", "all_gather", GB), rel=1e-3)
+
+    assert seconds(traced, 4, "nccl", "all_gather", GB) == expected
+    selector = AlgorithmSelector(traced.network(4), (1, 4), collectives_named("nccl"))
+    [plan] = selector.select_plans("workers", "all_gather", GB)
+    assert selector.uncontended_seconds((0, 1, 2, 3), "all_gather", GB, 0, plan) == expected
