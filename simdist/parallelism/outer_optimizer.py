@@ -80,8 +80,14 @@ class Outer:
     @uniform
     async def mean(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Values]:
         """Average the pseudo-gradient (parameter change since the last sync) over replicas; return state and mean."""
-        await self._copy_offloaded(worker, state.anchor, state.memories)
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
+        return await self.average_change(worker, state, change, step)
+
+    async def average_change(
+        self, worker: Worker, state: OuterLoopState, change: Values, step: int
+    ) -> tuple[OuterLoopState, Values]:
+        """Like :meth:`mean`, for a pseudo-gradient ``change`` that the caller has computed from the anchor."""
+        await self._copy_offloaded(worker, state.anchor, state.memories)
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
         await self._copy_offloaded(worker, memories)
         return state._replace(memories=memories), mean

@@ -52,6 +52,14 @@ def test_a_fused_elementwise_optimizer_saves_one_copy_of_the_parameters(optimize
     assert plain.step_seconds == fused.step_seconds
 
 
+def test_dipaco_with_one_path_pays_for_the_same_copies_as_diloco():
+    settings = {"schedule": {"name": "dipaco", "every": 2, "experts": [1]}}
+    on_device = plan_sites(settings, sites=1, link=None)
+    offloaded = plan_sites(settings | {"schedule.offload": True}, sites=1, link=None)
+    size = 4 * on_device.parameters
+    assert offloaded.step_seconds - on_device.step_seconds == pytest.approx(5 * size / 48e9 / 2, rel=1e-6)
+
+
 def test_offloaded_outer_state_leaves_the_device_and_costs_its_copies():
     on_device = plan_sites(DILOCO)
     offloaded = plan_sites(DILOCO | {"schedule.offload": True})

@@ -198,8 +198,8 @@ class DiPaCoProgram(LocalProgram):
         async def update(module: _SharedModule, own: OuterLoopState) -> OuterLoopState:
             group, outer = worker.among(module.replicas), module.outer
             change = {name: module.factor * x for name, x in outer.change(own, local).items()}
-            mean, memories = await outer.reduction.average(change, own.memories, "outer_sync", group, step)
-            return await outer.update(group, own._replace(memories=memories), mean)
+            own, mean = await outer.average_change(group, own, change, step)
+            return await outer.update(group, own, mean)
 
         states = await together(*map(update, modules, state.modules))
         anchors = [module.outer.layout.unstack(own.anchor) for module, own in zip(modules, states, strict=True)]

@@ -65,6 +65,11 @@ class SPARTA(OuterLoopSchedule):
         own = dict.fromkeys(() if self.diloco else ("compression.replicas", "schedule.membership"), reason)
         return {**super().list_conflicts(), **own}
 
+    def review(self, job: Job) -> list[str]:
+        if self.diloco is not None and self.diloco.offload:
+            return ["schedule.diloco.offload has no effect, because every sparse exchange reads the outer parameters"]
+        return []
+
     def program(self, job: Job) -> SPARTAProgram:
         if self.diloco is not None and self.diloco.membership is not None:
             raise InputError("schedule.diloco.membership: got events; expected them under schedule.membership")
