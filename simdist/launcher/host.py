@@ -165,9 +165,7 @@ def _serve_children(spec: ScriptSpec, block: RankBlock, parent: LocalRank, drive
             deadline = min(deadline, time.monotonic() + request.timeout)
             if len(joined) == workers:
                 last = _run_hub(spec, block, [joined.pop(rank) for rank in range(workers)], [], driver)
-                notes = tuple(dict.fromkeys(total.notes + last.notes))
-                peak = max(total.peak_rss, last.peak_rss)
-                total = last._replace(notes=notes, peak_rss=peak, encoded=total.encoded | last.encoded)
+                total = total.merge(last)
                 deadline = math.inf
             continue
         for message, _ in parent.receive():

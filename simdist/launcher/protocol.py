@@ -246,6 +246,22 @@ class Outcome(NamedTuple):
     idle_wrappers: frozenset[str] = frozenset()
     background_bytes: int = 0
 
+    def merge(self, later: Outcome) -> Outcome:
+        """Return the outcome of a script that has spawned its ranks again, with the outcome ``later``."""
+        shapes = dict(later.shapes)
+        for rank, report in self.shapes:
+            other = shapes.get(rank, report)
+            larger = max(other, report, key=lambda one: one.memory.reserved)
+            shapes[rank] = larger._replace(reads=tuple(dict.fromkeys(report.reads + other.reads)), groups=other.groups)
+        return later._replace(
+            notes=tuple(dict.fromkeys(self.notes + later.notes)),
+            peak_rss=max(self.peak_rss, later.peak_rss),
+            encoded=self.encoded | later.encoded,
+            exemptions=self.exemptions | later.exemptions,
+            shapes=tuple(shapes.items()),
+            background_bytes=self.background_bytes + later.background_bytes,
+        )
+
     def explain_unencoded(self, op: str) -> str:
         """Return why the codec for ``op`` was never applied."""
         reasons = sorted(reason for exempt, reason in self.exemptions if exempt == op)

@@ -141,9 +141,15 @@ def test_sharded_memory_is_the_shards_of_all_state_and_the_buffers_of_a_few_laye
     assert layer <= run.summary["peak_memory"]["in_use_bytes"] - 4 * 32 * layer / 2 <= 3 * layer
 
 
+def test_the_peak_memory_of_a_single_step_gets_a_note(tmp_path):
+    run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True, max_steps=1)
+    assert any("a single step" in note for note in run.summary["notes"])
+
+
 def test_host_buffers_are_not_gpu_memory(tmp_path):
     run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True)
     assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(2 * 4 * WEIGHTS, rel=1e-3)
+    assert not any("a single step" in note for note in run.summary["notes"])
 
 
 @pytest.mark.exhaustive

@@ -6,6 +6,7 @@ import pytest
 
 import simdist
 from simdist.errors import ProgramError
+from simdist.launcher.protocol import DeviceMemory, Outcome, ShapeReport
 from tests.launcher.test_scripts import SCRIPTS, sum_bytes
 
 pytestmark = pytest.mark.usefixtures("warm_host")
@@ -43,3 +44,16 @@ def test_training_in_a_subprocess_is_an_error():
     Path("train.py").write_text("import subprocess, sys\nsubprocess.run([sys.executable, 'worker.py'])")
     with pytest.raises(ProgramError, match="ran python"):
         simdist.launch("train.py", workers=1)
+
+
+def test_repeated_spawns_keep_the_largest_peak_of_each_rank():
+    def build_outcome(line, *peaks):
+        reports = [ShapeReport(DeviceMemory(peak, peak), (line,), ()) for peak in peaks]
+        return Outcome(None, (line,), max(peaks), shapes=tuple(enumerate(reports)), background_bytes=3)
+
+    merged = build_outcome("first", 9, 1).merge(build_outcome("second", 2, 5))
+
+    assert {rank: report.memory.reserved for rank, report in merged.shapes} == {0: 9, 1: 5}
+    assert merged.notes == dict(merged.shapes)[0].reads == ("first", "second")
+    assert merged.peak_rss == 9
+    assert merged.background_bytes == 6

@@ -248,6 +248,8 @@ def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
         )
     elif len(rows) < 3:
         notes.append("the step time includes the script's setup and teardown, because it has fewer than three steps")
+    if outcome.shapes and results.has_steps and len(rows) == 1:
+        notes.append("the peak memory of a single step is too low if the optimizer creates its state in that step")
     if len(set(record.step_counts)) > 1:
         notes.append(
             f"ranks ran between {min(record.step_counts)} and {max(record.step_counts)} steps, so only the total time "
