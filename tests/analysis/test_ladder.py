@@ -10,7 +10,7 @@ from analysis.findings.ladder import design, figures, outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.compare.token_multipliers import measure_token_multipliers
+from simdist.results.compare.token_multipliers import TokenMultiplier, measure_token_multipliers
 from simdist.results.io.tuning_file import read_tunings
 from simdist.scenario.overrides import override
 
@@ -75,6 +75,27 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
         assert multiplier.text == expected[label].text
         assert multiplier.band == pytest.approx(expected[label].band)
     assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
+
+
+def test_deficits_are_paired_by_seed():
+    muon = {"Muon, 1-bit": TokenMultiplier(1.0, {1: 2.0, 0: 0.5})}
+    orth_dion = {"Orth-Dion, 4-bit": TokenMultiplier(1.0, {0: 1.0, 1: 0.5})}
+    assert outcomes.measure_deficits(muon | orth_dion) == [2.0, 0.25]
+    assert outcomes.measure_deficits(muon) == outcomes.measure_deficits(orth_dion) == []
+
+
+@pytest.mark.parametrize(
+    ("largest", "trend"), [([1, 2], "shrinks"), ([1, 3], "neither"), ([4, 6], "neither"), ([5, 6], "grows")]
+)
+def test_a_trend_needs_all_seeds_on_one_side(largest, trend):
+    assert outcomes.describe_trend([3, 4], largest).startswith(trend)
+
+
+@pytest.mark.parametrize(
+    ("value", "bound", "holds"), [(0.9, None, False), (1.2, None, True), (1.5, None, False), (1.2, "upper", False)]
+)
+def test_a_band_holds_if_it_contains_a_measured_multiplier(value, bound, holds):
+    assert outcomes.check_bands({"DiLoCo": TokenMultiplier(value, bound=bound)}) == {"DiLoCo": holds}
 
 
 def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):

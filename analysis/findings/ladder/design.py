@@ -12,6 +12,13 @@ from simdist import Scenario, StudySettings, TuningSettings
 WIDTHS = (20, 40, 80)
 SITES = (4, 8)
 INTERVAL = 30
+#: The sensitivity bands of the middle width, as they were written down before the largest was trained.
+REGISTERED_BANDS = {
+    "Muon, 1-bit": (0.83, 1.10),
+    "Orth-Dion, 4-bit": (0.77, 1.10),
+    "DiLoCo": (0.91, 1.44),
+    "MuLoCo": (0.84, 1.10),
+}
 
 _INT4 = "int4(bucket=64)"
 _FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}

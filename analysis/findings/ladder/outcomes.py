@@ -1,4 +1,4 @@
-"""The ladder's token multipliers and sensitivity bands, for every method whose seeds are all in ``losses.csv``.
+"""The ladder's token multipliers and registered tests, for every method whose seeds are all in ``losses.csv``.
 
 python -m analysis.findings.ladder.outcomes
 """
@@ -6,6 +6,7 @@ python -m analysis.findings.ladder.outcomes
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import geometric_mean
 
@@ -17,6 +18,7 @@ from simdist import StudySettings
 from simdist.results.compare.loss_metrics import value_at_targets
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.formats.markdown import format_markdown_table
+from simdist.studies.rungs import expand_rungs
 
 HERE = Path(__file__).parent
 
@@ -53,15 +55,51 @@ def _measure_method(rows: pd.DataFrame, target: float, baseline_steps: float) ->
     return TokenMultiplier(mean, by_seed, "budgets")
 
 
+def measure_deficits(multipliers: Mapping[str, TokenMultiplier]) -> list[float]:
+    """Return Orth-Dion's multiplier over Muon's for each seed, or an empty list if either method is unfinished."""
+    muon = multipliers.get("Muon, 1-bit")
+    orth_dion = multipliers.get("Orth-Dion, 4-bit")
+    if muon is None or orth_dion is None:
+        return []
+    return [value / muon.by_seed[seed] for seed, value in orth_dion.by_seed.items()]
+
+
+def describe_trend(smallest: Sequence[float], largest: Sequence[float]) -> str:
+    """Return how the deficit changes from the seeds of the smallest model to those of the largest."""
+    if max(largest) < min(smallest):
+        return "shrinks"
+    return "grows" if min(largest) > max(smallest) else "neither shrinks nor grows"
+
+
+def check_bands(multipliers: Mapping[str, TokenMultiplier]) -> dict[str, bool]:
+    """Return whether each method's multiplier is known to be within its registered band."""
+    holds = {}
+    for label, multiplier in multipliers.items():
+        low, high = design.REGISTERED_BANDS[label]
+        holds[label] = multiplier.bound is None and low <= multiplier.value <= high
+    return holds
+
+
 def main() -> None:
-    """Print a Markdown table of the multipliers."""
+    """Print a Markdown table of the multipliers, and the results of the registered tests."""
+    study = design.study()
+    losses = pd.read_csv(HERE / "losses.csv")
+    by_rung = {rung.name: measure_multipliers(losses[losses.rung == rung.name], study) for rung in expand_rungs(study)}
     rows = []
-    for rung, losses in pd.read_csv(HERE / "losses.csv").groupby("rung"):
-        for label, multiplier in measure_multipliers(losses, design.study()).items():
+    for rung, multipliers in by_rung.items():
+        for label, multiplier in multipliers.items():
             seeds = ", ".join(f"{value:.2f}" for value in multiplier.by_seed.values())
             low, high = multiplier.band
-            rows.append([str(rung), label, multiplier.text, seeds, f"{low:.2f} to {high:.2f}"])
+            rows.append([rung, label, multiplier.text, seeds, f"{low:.2f} to {high:.2f}"])
     print(format_markdown_table(["Rung", "Method", "Multiplier", "Seeds", "Sensitivity band"], rows, literal=False))
+    for rung, multipliers in by_rung.items():
+        if deficits := measure_deficits(multipliers):
+            print(f"Orth-Dion's tokens over Muon's at {rung}:", ", ".join(f"{value:.2f}" for value in deficits))
+    smallest, *_, largest = by_rung.values()
+    if deficits := measure_deficits(largest):
+        print(f"With the width, this deficit {describe_trend(measure_deficits(smallest), deficits)}.")
+    for label, holds in check_bands(largest).items():
+        print(f"{label}: the registered band {'holds' if holds else 'does not hold'}.")
 
 
 if __name__ == "__main__":
