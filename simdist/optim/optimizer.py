@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_map_only
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
+from simdist.optim import step_checks
 from simdist.optim.backward_overlap import BackwardOverlap
 from simdist.optim.checkpoint_loading import Groups, match_groups, select_entries
 from simdist.optim.collectives import AxisGroups, run_program
@@ -30,10 +31,8 @@ from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.rank_state import Entries, ExportedTensors, Origin, gather_entries, select_rank_keys, split_origin
 from simdist.optim.reduction_takeover import register_averaging_optimizer
-from simdist.optim.replica_checks import check_gradients_differ, check_weights_agree, compute_checksum, is_check_due
 from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
-from simdist.optim.rounding_check import check_updates_survive
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.stack_update import StackUpdate
 from simdist.optim.step_program import StepProgram, read_surprises
@@ -300,17 +299,18 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         ``are_averaged`` says that DDP or HSDP is known to have run that all-reduce. This is tolerated in step 1.
         """
         self._steps += bool(grads)
-        is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
+        is_due = bool(grads) and step_checks.is_check_due(self._steps) and not self._process_groups.has_placeholders
         with ExitStack() as checks:
             if is_due:
-                checks.enter_context(check_updates_survive(self.param_groups, self._rounded_roles))
+                checks.enter_context(step_checks.check_updates_survive(self.param_groups, self._rounded_roles))
             if is_due and self._process_groups.averaged.size > 1:
                 replicas = self._process_groups.by_axis["replicas"]
-                checks.enter_context(check_weights_agree(compute_checksum(grads.keys()), replicas, self._steps))
+                checksum = step_checks.compute_checksum(grads.keys())
+                checks.enter_context(step_checks.check_weights_agree(checksum, replicas, self._steps))
                 if not (self._has_compared_gradients or (are_averaged and self._steps == 1)):
-                    checksum = compute_checksum(grads.values())
+                    checksum = step_checks.compute_checksum(grads.values())
                     self._has_compared_gradients = checksum != 0
-                    checks.enter_context(check_gradients_differ(checksum, replicas))
+                    checks.enter_context(step_checks.check_gradients_differ(checksum, replicas))
             yield
 
     def _commit(self, encoding: Encoding | None) -> None:

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from simdist.optim.param_stack import ParamStack, UpdateSettings
+from simdist.optimizers.base import PendingStep
 from simdist.optimizers.cost_accounting import apply_update
 from simdist.optimizers.param_groups import restore_unused_params
-from simdist.optimizers.pending_step import PendingStep
 from simdist.program.state_serialization import iter_tensors
 
 

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from simdist.linalg.meta_tensor_branching import Decide
 from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
-from simdist.optimizers.pending_step import PendingStep
 from simdist.optimizers.stack import Stack as Stack
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import MeshShape, Worker, together
@@ -48,6 +47,19 @@ class StepInputs(NamedTuple):
     x: Tensor
     grad: Tensor
     state: Any
+
+
+class PendingStep(Protocol):
+    """An update of a stack that has sent all its messages, and has yet to change the parameters."""
+
+    async def correct(self) -> PendingStep:
+        """Return this step with all that depends on guessed branches computed again. Only shards may communicate."""
+
+    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
+        """Overwrite ``x``, which holds these entries of the stack, and possibly their part of ``state``."""
+
+    def finish(self, state: Any) -> Any:
+        """Return the new state, once all entries are applied. It may share tensors with ``state``."""
 
 
 class Closure(Protocol):
