@@ -91,6 +91,7 @@ nav:
           - docs/findings/optimizers.md
           - docs/findings/orth_dion.md
           - docs/findings/slow_links.md
+          - docs/findings/ladder.md
           - docs/findings/real_size.md
           - docs/findings/bytes.md
       - scenarios/README.md

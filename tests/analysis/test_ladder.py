@@ -77,6 +77,16 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
     assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
 
 
+def test_the_finding_quotes_the_stored_multipliers():
+    losses = pd.read_csv(outcomes.HERE / "losses.csv")
+    rungs = [losses[losses.rung == f"width={width},hidden={3 * width}"] for width in design.WIDTHS]
+    measured = [outcomes.measure_multipliers(rung, design.study()) for rung in rungs]
+    page = (outcomes.HERE.parents[2] / "docs" / "findings" / "ladder.md").read_text("utf-8")
+    for label in design.REGISTERED_BANDS:
+        cells = [f"{own[label].value:.2f}" if label in own else "not measured" for own in measured]
+        assert f"| {label} | {' | '.join(cells)} |" in page
+
+
 def test_deficits_are_paired_by_seed():
     muon = {"Muon, 1-bit": TokenMultiplier(1.0, {1: 2.0, 0: 0.5})}
     orth_dion = {"Orth-Dion, 4-bit": TokenMultiplier(1.0, {0: 1.0, 1: 0.5})}
