@@ -25,6 +25,9 @@ from simdist.network.network import Network
 from simdist.timing.collectives.route_sets import Index
 from simdist.timing.graph.symmetry import assign_colors
 
+#: Stands for unlimited bandwidth. It is finite, because NCCL's tree takes longer for a transfer time of exactly 0.
+_MAX_SPEEDUP = 1e9
+
 
 def build_timed_rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int = 0) -> Rounds:
     """Return the messages with which the algorithm ``plan`` runs the collective ``op`` on ``members`` ranks.
@@ -117,10 +120,10 @@ class StreamLoads:
         Each pair is wrapped in a ``Route`` without links, because the network simulator takes that type. ``latency`` is
         the time from the last byte leaving to the collective's end. ``window`` encodes the minimum send time, which is
         the duration on an idle network minus ``latency``. Busy links can make sending take longer. If the bandwidth
-        ``varies``, it may exceed its nominal value, so only latencies and TCP windows set the minimum.
+        ``varies``, it may exceed its nominal value, so the minimum assumes unlimited bandwidth.
         """
         first, kind = self._group_classes
-        shortest = self._durations(stream, windows=not stream.as_known, bandwidths=not varies)
+        shortest = self._durations(stream, windows=not stream.as_known, speedup=_MAX_SPEEDUP if varies else 1.0)
         times = zip(self._tails(stream)[first].tolist(), shortest[first].tolist(), strict=True)
         routes = [Route((), tail, window=WindowLimit(0.0, tail - least)) for tail, least in times]
         return [routes[index] for index in kind.tolist()]
@@ -132,12 +135,12 @@ class StreamLoads:
     def _tails(self, stream: Stream) -> Floats:
         return self._durations(stream, windows=False) - self.alone * stream.size
 
-    def _durations(self, stream: Stream, *, windows: bool, bandwidths: bool = True) -> Floats:
+    def _durations(self, stream: Stream, *, windows: bool, speedup: float = 1.0) -> Floats:
         first, kind = self._group_classes
         seconds_per_byte = self._near if stream.as_known else self.alone
         durations = []
         for group in first.tolist():
-            transfer_seconds = float(seconds_per_byte[group] * stream.size) if bandwidths else 0.0
+            transfer_seconds = float(seconds_per_byte[group] * stream.size) / speedup
             if windows:
                 transfer_seconds = max(transfer_seconds, self._window_limited_seconds(stream, group))
             durations.append(stream.seconds(transfer_seconds, self._latency[group, self._pair_of_edge]))

@@ -194,3 +194,14 @@ def test_a_constant_trace_gives_the_times_of_its_rate(tmp_path, rate, window):
     selector = AlgorithmSelector(traced.network(4), (1, 4), collectives_named("nccl"))
     [plan] = selector.select_plans("workers", "all_gather", GB)
     assert selector.uncontended_seconds((0, 1, 2, 3), "all_gather", GB, 0, plan) == expected
+
+
+@pytest.mark.parametrize("name", STREAMED)
+def test_a_trace_of_the_nominal_rate_changes_no_duration(tmp_path, name):
+    path = tmp_path / "trace.csv"
+    path.write_text("seconds,factor\n0,1\n")
+    networks = [Star(bandwidth=4e12, latency=1e-6, trace=trace).network(8) for trace in (None, {"path": str(path)})]
+    constant, traced = (AlgorithmSelector(network, (1, 8), collectives_named("ring")) for network in networks)
+    for op, plan, _ in streams(name, 8, GB):
+        call = (tuple(range(8)), op, GB, 0, plan)
+        assert traced.uncontended_seconds(*call) == pytest.approx(constant.uncontended_seconds(*call))
