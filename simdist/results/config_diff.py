@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from simdist.url_redaction import redact_data
@@ -72,6 +72,19 @@ def diff_configs(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, 
     >>> diff_configs({"seed": 0, "optimizer": {"lr": 0.1}}, {"seed": 0, "optimizer": {"lr": 0.2}})
     {'optimizer.lr': (0.1, 0.2)}
     """
-    first, second = flatten_config(one), flatten_config(other)
+    first = flatten_config(one)
+    second = flatten_config(other)
     keys = dict.fromkeys([*first, *second])
-    return {key: (first.get(key), second.get(key)) for key in keys if first.get(key) != second.get(key)}
+    differences = {key: (first.get(key), second.get(key)) for key in keys if first.get(key) != second.get(key)}
+    # Sites are numbered in the order of this mapping's keys.
+    prefix = "network.regions."
+    before, after = ([key.removeprefix(prefix) for key in flat if key.startswith(prefix)] for flat in (first, second))
+    if before != after and set(before) == set(after):
+        differences["network.regions"] = (before, after)
+    return differences
+
+
+def describe_differences(stored: Mapping[str, Any], given: Mapping[str, Any], ignored: Collection[str]) -> list[str]:
+    """Describe each setting that differs, except for the ``ignored`` keys and sections."""
+    differences = diff_configs(stored, given).items()
+    return [f"{key} {was!r}, now {now!r}" for key, (was, now) in differences if not is_within(key, ignored)]

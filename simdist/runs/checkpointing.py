@@ -16,6 +16,7 @@ from simdist.engines.checkpoint_state import META, SerializedBlock, load_plain_d
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
 from simdist.errors import InputError, ProgramError, RunError, format_command
 from simdist.registry import hash_loaded_files
+from simdist.results.config_diff import diff_configs
 from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.checkpoints import Checkpoint, CheckpointManager, RunHistory
 from simdist.runs.mesh_history import describe_mesh_change
@@ -286,10 +287,9 @@ class RunCheckpointer:
         The check is skipped if the network, compute or overlap settings were changed.
         """
         now = self._scenario.to_dict()
-        if (
-            all(now[key] == checkpoint.scenario.get(key) for key in TIMING_SECTIONS)
-            and record.clock_state != checkpoint.clock
-        ):
+        is_equal = all(now[key] == checkpoint.scenario.get(key) for key in TIMING_SECTIONS)
+        is_reordered = "network.regions" in diff_configs(checkpoint.scenario, now)
+        if is_equal and not is_reordered and record.clock_state != checkpoint.clock:
             raise checkpoint.timing_mismatch_error()
 
 

@@ -15,7 +15,7 @@ from simdist.errors import InputError, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
-from simdist.results.config_diff import flatten_with_indices
+from simdist.results.config_diff import describe_differences, flatten_with_indices
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
@@ -171,12 +171,8 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
     # If the file is unedited, most keys that it lacks were added in a later version of simdist.
     keys = was if saved_hash in (None, hash_scenario(saved)) else dict.fromkeys([*was, *now])
     enabled = select_added_keys((key for key in now if key not in keys), saved, wanted)
-    differences = [
-        f"{key} {was.get(key)!r}, now {now.get(key)!r}"
-        for key in (*keys, *enabled)
-        if was.get(key) != now.get(key)
-        and not any(f"{key}.".startswith(f"{ignored}.") for ignored in (*EXECUTION_SECTIONS, *free))
-    ]
+    compared = {key: value for key, value in now.items() if key in keys or key in enabled}
+    differences = describe_differences(was, compared, (*EXECUTION_SECTIONS, *free))
     code = compare_user_code(environment, wanted)
     differences += [f"the code of {code.describe(key)}" for key in code.certain]
     if not differences and keys is not was:

@@ -14,7 +14,7 @@ from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.config_diff import canonical_json, flatten_with_indices
+from simdist.results.config_diff import canonical_json, describe_differences, flatten_with_indices
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import is_vacant, keep_variant, name_variant
 from simdist.results.io.schemas import Environment, SavedSweep, parse_stored_yaml, read_json, read_yaml
@@ -87,11 +87,7 @@ def _diff_settings(stored: Mapping[str, Any], given: Mapping[str, Any]) -> list[
     now = {key: value for key, value in now.items() if key in before or key in added}
     before |= flatten_with_indices(stored.get("fixed") or {}, free)
     now |= flatten_with_indices(given["fixed"], free)
-    differences = [
-        f"{key} {before.get(key)!r}, now {now.get(key)!r}"
-        for key in dict.fromkeys([*before, *now])
-        if before.get(key) != now.get(key) and not any(f"{key}.".startswith(f"{one}.") for one in free)
-    ]
+    differences = describe_differences(before, now, free)
     methods = stored.get("methods", {})
     changed = [label for label, keys in given["methods"].items() if methods.get(label, keys) != keys]
     return differences + [f"the settings of the method {label!r}" for label in changed]
