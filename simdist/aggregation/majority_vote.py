@@ -55,6 +55,8 @@ class MajorityVote(Compression):
     name: str = "majority_vote"
     beta: Fraction = 0.9
 
+    _rank_fields = ("momentum",)
+
     def init(self, link: ReductionContext, x: Tensor) -> MajorityVoteState:
         return MajorityVoteState(x.clone())
 

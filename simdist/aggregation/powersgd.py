@@ -204,6 +204,10 @@ class PowerSGD(Compression):
         previous = state.left if by_left else state.right
         if not self.warm_start:
             previous = self._sample_factor(view, target, by_left, step)
+        elif self.alternate and step > 1:
+            # A state that restarts in every round has no right factor, and would always have the same left factor.
+            is_warm = state.right.any((-2, -1), keepdim=True)
+            previous = torch.where(is_warm, previous, self._sample_factor(view, target, by_left, step))
         if by_left:
             left = orthonormalize(previous)
         elif self.alternate:

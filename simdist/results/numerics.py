@@ -153,6 +153,17 @@ def _uses_muon_bp(scenario: Mapping[str, Any]) -> bool:
     return any(one.get("name") == "muon_bp" and one.get("form") == "owner" for one in _iter_sections(scenario))
 
 
+def _restarts_aggregation(scenario: Mapping[str, Any]) -> bool:
+    sections = list(_iter_sections(scenario))
+    regroups = any(one.get("name") == "noloco" or one.get("membership") for one in sections)
+    has_momentum = any(one.get("name") in (*_ROBUST, "majority_vote") and one.get("beta") for one in sections)
+    return (regroups and has_momentum) or any(one.get("alternate") for one in sections)
+
+
+def _widens_module_output(scenario: Mapping[str, Any]) -> bool:
+    return _trains_module(scenario) and any(one.get("output_dtype") for one in _iter_sections(scenario))
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
@@ -170,6 +181,8 @@ CORRECTIONS = (
     Correction(6, "replicas encode their factors without the matrices that pad a stack", _encodes_padded_stacks),
     Correction(7, "mesh.one_hop and mesh.send_padding apply to pipeline stages", _sets_exchange_in_stages),
     Correction(7, "MuonBP's block steps skip padding, which can round differently on several threads", _uses_muon_bp),
+    Correction(7, "regrouping keeps momenta, and alternating PowerSGD redraws a lost factor", _restarts_aggregation),
+    Correction(7, "floating-point targets have the precision of the module's output", _widens_module_output),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

@@ -1,7 +1,9 @@
 """NoLoCo, against the authors' code and a plain loop."""
 
 import pytest
+import torch
 
+from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_task
 from tests.engines.events import trained
 from tests.schedules.subgroup_runs import (
@@ -57,3 +59,23 @@ def test_every_pair_of_replicas_meets():
     rounds = [schedule.draw_groups(6, 0, step) for step in range(40)]
     assert all(sorted(r for group in groups for r in group) == list(range(6)) for groups in rounds)
     assert len({tuple(group) for groups in rounds for group in groups}) == 15
+
+
+@pytest.mark.parametrize("name", ["median", "majority_vote"])
+def test_a_replica_keeps_its_aggregators_momentum_between_rounds(name):
+    diloco = {"name": "diloco", "every": 2, "outer": {"momentum": 0.5, "nesterov": False}}
+    compression = {"replicas": {"name": name, "beta": 0.9}}
+    regrouped = scenario(NOLOCO | {"group_size": 3}, 3, steps=4, compression=compression)
+    fixed = scenario(diloco, 3, steps=4, compression=compression)
+    assert_close(trained(regrouped).params, trained(fixed).params)
+    assert list_corrections(regrouped.to_dict(), since=6)
+    assert not list_corrections(fixed.to_dict(), since=6)
+
+
+def test_alternating_powersgd_sends_a_new_direction_in_every_round():
+    compression = {"replicas": {"name": "powersgd", "alternate": True}}
+    chosen = scenario(NOLOCO, 2, steps=8, compression=compression)
+    initial = build_task(chosen).initial()
+    changes = [x - initial[name] for name, x in trained(chosen).params.items() if x.ndim == 2]
+    assert [torch.linalg.matrix_rank(change, rtol=1e-9) for change in changes] == [4, 4]
+    assert list_corrections(chosen.to_dict(), since=6)

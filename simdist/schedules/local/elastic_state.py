@@ -51,7 +51,7 @@ def get_counters(memory: Any) -> dict[str, Tensor]:
 def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> OuterLoopState:
     """Return ``state`` with its compressor state adapted to the replicas of ``group``.
 
-    A replica keeps its own residuals and counters. The rest restarts, because it must be equal on all ranks
+    A replica keeps its own residuals, momenta and counters. The rest restarts, because it must be equal on all ranks
     (PowerSGD's warm start) or is divided among them (the second residual of a two-shot codec).
     """
     if outer.reduction.chosen.replicas is None:
@@ -61,8 +61,8 @@ def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> O
     for key, old in state.memories.items():
         method = outer.reduction.get_compressor("replicas", pieces[key.partition("/")[2]])
         if not method.tracks_group_mean:
-            residuals = {name: getattr(old, name) for name in method.residuals}
-            memories[key] = memories[key]._replace(**get_counters(old), **residuals)
+            own = {name: x for name, x in old._asdict().items() if name in (*method.residuals, *method._rank_fields)}
+            memories[key] = memories[key]._replace(**get_counters(old), **own)
     return state._replace(memories=memories)
 
 
