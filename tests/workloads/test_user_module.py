@@ -403,3 +403,16 @@ def test_a_torchvision_that_does_not_fit_torch_is_told_with_what_to_install(
         workload = ModuleWorkload(model=model, loss=f"{FILE}:cross_entropy", dataset=f"{FILE}:make_data")
         with pytest.raises(InputError, match="pip install torch torchvision --index-url"):
             workload.build(0, torch.float32, CPU)
+
+
+@pytest.mark.parametrize("output_dtype", [None, torch.float32])
+def test_mixed_precision_gives_a_target_the_dtype_of_the_output(output_dtype) -> None:
+    task = build(loss="distance_to_target")
+    task.output_dtype = output_dtype
+    params = {name: x.bfloat16() for name, x in task.initial().items()}
+    inputs, _ = task.batch(0, 1)
+    target = torch.full((len(inputs),), 1001.0)  # bfloat16 rounds this to 1000
+
+    difference = task.loss(params, (inputs, target)) - task.loss(params, (inputs, target - 1))
+
+    assert difference.item() == pytest.approx(1 if output_dtype else 0, abs=1e-3)

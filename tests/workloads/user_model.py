@@ -264,6 +264,10 @@ def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
     return F.cross_entropy(output, target)
 
 
+def distance_to_target(output, target):
+    return (output[:, 0] - target).abs().mean()
+
+
 def sum_loss(output: Tensor, target: Tensor) -> Tensor:
     return F.cross_entropy(output, target, reduction="sum")
 

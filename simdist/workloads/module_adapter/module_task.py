@@ -273,7 +273,7 @@ class ModuleTask(Task):
 
         def run(module: nn.Module) -> Tensor:
             def call_module(*args: Any, **kwargs: Any) -> Any:
-                return self._cast_output(module(*args, **kwargs))
+                return _cast_floats(module(*args, **kwargs), self.output_dtype)
 
             return self._loss_caller.loss(call_module, tree_map(prepare_input, batch))
 
@@ -340,29 +340,22 @@ class ModuleTask(Task):
     def compute_loss(self, data: Any, params: dict[str, Tensor], outputs: list[Any] | None = None) -> Tensor:
         """Return the loss of a batch for the module, which must hold ``params``; append its output to ``outputs``."""
         dtype = next(iter(params.values())).dtype
-
-        def prepare_input(x: Any) -> Any:
-            if not isinstance(x, Tensor):
-                return x
-            # FSDP2 likewise casts forward inputs to the parameter dtype.
-            cast = dtype != self._dtype and x.is_floating_point()
-            # Always copy: the module may modify its input in place or set requires_grad on it.
-            return x.to(dtype) if cast else x.clone()
+        is_mixed = dtype != self._dtype
 
         def call_module(*args: Any, **kwargs: Any) -> Any:
-            output = self._cast_output(self.module(*args, **kwargs))
+            if is_mixed:  # FSDP2 likewise casts forward inputs to the parameter dtype
+                args, kwargs = _cast_floats((args, kwargs), dtype)
+            output = _cast_floats(self.module(*args, **kwargs), self.output_dtype)
             if outputs is not None:
                 outputs.append(output)
             return output
 
         with support_meta_device(self._device):
-            return self._loss_caller.loss(call_module, tree_map(prepare_input, data))
-
-    def _cast_output(self, output: Any) -> Any:
-        dtype = self.output_dtype
-        if dtype is None:
-            return output
-        return tree_map(lambda x: x.to(dtype) if isinstance(x, Tensor) and x.is_floating_point() else x, output)
+            # The module may modify its input in place or set requires_grad on it.
+            data = tree_map(lambda x: x.clone() if isinstance(x, Tensor) else x, data)
+            if is_mixed:  # many loss functions need the target in the dtype of the output
+                data = _cast_floats(data, torch.promote_types(dtype, self.output_dtype or dtype))
+            return self._loss_caller.loss(call_module, data)
 
     def collect_buffers(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
         """Return the updated buffers after a pass.
@@ -400,3 +393,9 @@ class ModuleTask(Task):
         for layer, mode in self._modes.items():
             layer.training = training and mode
         self._training = training
+
+
+def _cast_floats(tree: Any, dtype: torch.dtype | None) -> Any:
+    if dtype is None:
+        return tree
+    return tree_map(lambda x: x.to(dtype) if isinstance(x, Tensor) and x.is_floating_point() else x, tree)
