@@ -79,11 +79,12 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
 
 def test_the_finding_quotes_the_stored_multipliers():
     losses = pd.read_csv(outcomes.HERE / "losses.csv")
-    rungs = [losses[losses.rung == f"width={width},hidden={3 * width}"] for width in design.WIDTHS]
-    measured = [outcomes.measure_multipliers(rung, design.study()) for rung in rungs]
+    rungs = [f"width={width},hidden={3 * width}" for width in design.WIDTHS]
+    rungs += [f"{rungs[1]},replicas={sites}" for sites in design.SITES]
+    measured = [outcomes.measure_multipliers(losses[losses.rung == rung], design.study()) for rung in rungs]
     page = (outcomes.HERE.parents[2] / "docs" / "findings" / "ladder.md").read_text("utf-8")
     for label in design.REGISTERED_BANDS:
-        cells = [f"{own[label].value:.2f}" if label in own else "not measured" for own in measured]
+        cells = [own[label].text.removesuffix("×") for own in measured]
         assert f"| {label} | {' | '.join(cells)} |" in page
 
 

@@ -3,7 +3,7 @@
     python -m analysis.findings.ladder.train                               # everything that the tables lack
     python -m analysis.findings.ladder.train --rung 0 1 --method DiLoCo    # several parts can run at once
 
-This trains the runs of ``simdist study design.py``, which takes about 14 core-hours. It keeps no run folders, so any
+This trains the runs of ``simdist study design.py``, in an estimated 14 core-hours. It keeps no run folders, so any
 clone can continue from the committed tables:
 
 - ``trials.csv``: the first training loss and the final validation loss of every tuning trial.
