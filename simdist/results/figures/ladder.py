@@ -59,7 +59,7 @@ def plot_multipliers(multipliers: RungMultipliers, styles: dict[str, LineStyle],
     panels[0].set_yscale("log")
     low, high = panels[0].get_ylim()
     set_log_ticks(panels[0].yaxis, low, high, lambda value: f"{value:g}×")
-    if high < 3 * low:  # differences of a tenth matter, and ticks at 1 and 2 would not show them
+    if high < 5 * low:  # differences of a tenth matter, and ticks at 1 and 2 would not show them
         panels[0].yaxis.set_major_locator(MaxNLocator(10, steps=[1, 2, 5, 10]))
     panels[0].set_ylabel(wrap_label(f"Tokens needed, relative to {quote_label(baseline)}", 40))
     add_line_legend(figure, styles)
