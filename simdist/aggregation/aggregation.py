@@ -42,7 +42,7 @@ class Aggregation(Settings, ABC):
     #: State fields with the gradient's elements that differ between ranks, and whose mean another mesh must preserve.
     residuals: ClassVar[tuple[str, ...]] = ()
     #: Further state fields of one rank, which it keeps when its group changes, but which must never be averaged.
-    _rank_fields: ClassVar[tuple[str, ...]] = ()
+    local_fields: ClassVar[tuple[str, ...]] = ()
     #: Whether the method never modifies its inputs, which spares copying them. A subclass must set it again.
     leaves_inputs_unchanged: ClassVar[bool] = True
     #: Whether equal shapes issue equal requests under any name, which speeds up plans. A subclass must set it again.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -55,7 +55,7 @@ class MajorityVote(Compression):
     name: str = "majority_vote"
     beta: Fraction = 0.9
 
-    _rank_fields = ("momentum",)
+    local_fields: ClassVar[tuple[str, ...]] = ("momentum",)
 
     def init(self, link: ReductionContext, x: Tensor) -> MajorityVoteState:
         return MajorityVoteState(x.clone())

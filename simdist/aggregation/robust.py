@@ -44,7 +44,7 @@ class RobustAggregator(Aggregation):
 
     #: Whether the method starts from the previous step's aggregate.
     follows: ClassVar[bool] = False
-    _rank_fields = ("momentum",)
+    local_fields: ClassVar[tuple[str, ...]] = ("momentum",)
 
     @property
     def keeps_last(self) -> bool:

@@ -20,6 +20,7 @@ from simdist.optimizers import AdamW
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.registry import load_file
+from simdist.results.numerics import list_corrections
 from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.workloads import ModuleWorkload, ParamSpec
@@ -416,3 +417,5 @@ def test_mixed_precision_gives_a_target_the_dtype_of_the_output(output_dtype) ->
     difference = task.loss(params, (inputs, target)) - task.loss(params, (inputs, target - 1))
 
     assert difference.item() == pytest.approx(1 if output_dtype else 0, abs=1e-3)
+    scenario = {"workload": {"name": "module"}, "precision": {"output_dtype": output_dtype and "float32"}}
+    assert bool(list_corrections(scenario, since=6)) == bool(output_dtype)

@@ -61,7 +61,7 @@ def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> O
     for key, old in state.memories.items():
         method = outer.reduction.get_compressor("replicas", pieces[key.partition("/")[2]])
         if not method.tracks_group_mean:
-            own = {name: x for name, x in old._asdict().items() if name in (*method.residuals, *method._rank_fields)}
+            own = {name: x for name, x in old._asdict().items() if name in (*method.residuals, *method.local_fields)}
             memories[key] = memories[key]._replace(**get_counters(old), **own)
     return state._replace(memories=memories)
 
