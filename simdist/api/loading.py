@@ -96,8 +96,8 @@ def report(
     if (model is None and (tokens is not None or trust)) or (model is not None and retime):
         raise InputError(f"got model={model!r}; expected tokens and trust only with a model, and retime only without")
     if model is not None:
-        from simdist.api.real_size import compare_folders_at_size
         from simdist.results.reporting.real_size_report import choose_real_size_folder, write_real_size_report
+        from simdist.studies.real_size import compare_folders_at_size
 
         layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
         trusted = trust or (isinstance(runs, Study) and all(run._trusted for run in runs))

@@ -307,7 +307,7 @@ class Study(Sequence[Run]):
             target: the study's loss at which the multipliers are measured.
             trust: whether to import the classes that the runs name, if another process has trained them.
         """
-        from simdist.api.real_size import compare_folders_at_size
+        from simdist.studies.real_size import compare_folders_at_size
 
         layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
         trusted = trust or all(run._trusted for run in self)

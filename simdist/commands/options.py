@@ -1,12 +1,14 @@
-"""Arguments and options shared by several commands."""
+"""Arguments, options and help formats shared by several commands."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
+from typer.core import TyperCommand
 
 from simdist import __version__
 from simdist.commands.output import report_error
@@ -14,6 +16,21 @@ from simdist.errors import InputError
 
 if TYPE_CHECKING:
     from simdist.runs.site_options import SiteOptions
+
+
+class GroupedCommand(TyperCommand):
+    """A command with many options. Typer's own panels need Rich's formatting, which the plain help does not use."""
+
+    #: Title -> the first name of each of its options, separated by spaces. The remaining options come last.
+    groups: ClassVar[Mapping[str, str]]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        records = {one.opts[0]: record for one in self.get_params(ctx) if (record := one.get_help_record(ctx))}
+        sections = {"Arguments": [records.pop(name) for name in [*records] if not name.startswith("-")]}
+        sections |= {title: [records.pop(name) for name in names.split()] for title, names in self.groups.items()}
+        for title, rows in {**sections, "Other options": [*records.values()]}.items():
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
 
 def example(*commands: str) -> str:

@@ -17,7 +17,7 @@ from simdist.machine.signals import handle_signals
 from simdist.registry import MAIN
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.operation_log import ProgramFile, read_program
-from simdist.results.io.output_folder import detect_folder_kind, lock_folder
+from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json, read_summary, read_yaml
 from simdist.results.launched_scripts import is_launched
@@ -28,8 +28,9 @@ from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
-from simdist.runs.runner import execute_run
+from simdist.runs.runner import execute_run, run
 from simdist.runs.session import PublishFn
+from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.loading import load_scenario, override
@@ -104,6 +105,27 @@ def resume(
                 raise
             command = format_resume_command(folder, scenario, shown, ray_address, hooks.track, changes)
             raise KeyboardInterrupt(f"interrupted; `{command}` resumes the run") from None
+
+
+def start_or_resume(scenario: Scenario, folder: Path, **options: Any) -> bool:
+    """Start the run of ``scenario`` in ``folder``, or resume it there. Return False if it had already finished.
+
+    With ``simdist run --resume``, a scheduler can thus repeat one command until the run is finished.
+
+    Args:
+        options: see :func:`simdist.runs.runner.run`.
+
+    Raises:
+        InputError: if the folder holds anything else. Only settings of the execution, such as ``engine``, may differ.
+    """
+    if not folder.is_dir() or is_vacant(folder):
+        run(scenario, folder, **options)
+        return True
+    check_folder(folder)
+    with lock_folder(folder):
+        return not is_point_finished(folder.resolve(), scenario.to_dict()) and resume_locked(
+            folder, scenario, **options
+        )
 
 
 @handle_signals()

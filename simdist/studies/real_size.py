@@ -14,11 +14,12 @@ from simdist.errors import InputError, suggest
 from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
 from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
 from simdist.planner.model_argument import is_bare_model
+from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import compare_plans
-from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.conditions import BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
@@ -36,6 +37,7 @@ from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
 from simdist.runs.site_specs import parse_link
 from simdist.runs.sites import SiteLayout
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.units import format_count
 
@@ -64,6 +66,24 @@ def complete_link(layout: SiteLayout, given: Collection[str]) -> SiteLayout:
         known.add("network.bandwidth")
     parts = [layout.link, *(text for key, text in DEFAULT_LINK.items() if key not in known)]
     return replace(layout, link=",".join(filter(None, parts)) or None)
+
+
+@preserve_user_state()
+def compare_folders_at_size(
+    folders: Sequence[Path],
+    model: str,
+    settings: Mapping[str, Any],
+    layout: SiteLayout,
+    tokens: float | None,
+    target: float | str | None,
+    by: Sequence[str] | None,
+    trusted: bool,
+) -> RealSizeComparison:
+    """Return the comparison of ``simdist report --model``; see :meth:`simdist.Study.at_size`."""
+    check_model(model)
+    layout = complete_link(layout, settings)
+    [cluster] = layout.split_batches(build_plan_points(model, settings, {}, layout), settings).values()
+    return compare_at_size(compare(folders, target, by), cluster, settings, tokens, trusted)
 
 
 def compare_at_size(

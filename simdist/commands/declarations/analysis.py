@@ -8,7 +8,6 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
-from simdist.commands.declarations.grouped_help import GroupedCommand
 from simdist.commands.options import (
     CLUSTER,
     GPUS_PER_SITE,
@@ -30,6 +29,7 @@ from simdist.commands.options import (
     TRAIN_LOSS_COLUMN,
     TRUST,
     VERBOSE,
+    GroupedCommand,
     collect_overrides,
     example,
     local_folder,

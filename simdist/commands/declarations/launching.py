@@ -7,7 +7,6 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
-from simdist.commands.declarations.grouped_help import GroupedCommand
 from simdist.commands.declarations.torchrun_options import (
     PER_DEVICE,
     Program,
@@ -36,6 +35,7 @@ from simdist.commands.options import (
     STEP_COLUMN,
     TOKEN_COLUMN,
     TRAIN_LOSS_COLUMN,
+    GroupedCommand,
     collect_overrides,
     example,
     prepend_network,

@@ -155,7 +155,7 @@ def run(
                 "hooks": RunCallbacks(track=track or (), on_accepted=place.begin_writing),
             }
             if resumes:
-                from simdist.runs.requeue import start_or_resume
+                from simdist.runs.resume import start_or_resume
 
                 folder = place.local_folder
                 has_trained = start_or_resume(resolved, folder, **options)
