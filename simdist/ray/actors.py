@@ -181,7 +181,7 @@ class ActorGroup:
         if waiting:
             raise InputError(
                 f"engine.actors: got {len(ready_refs)} actors, of which {len(waiting)} had not started after "
-                f"{START_SECONDS} s; expected a less busy Ray cluster, or fewer actors"
+                f"{START_SECONDS} s; expected a less busy Ray cluster, fewer actors, or less to upload (.rayignore)"
             )
         try:
             self.wait_for(ready_refs)

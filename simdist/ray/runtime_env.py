@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
+from zipfile import ZIP_DEFLATED
 
 from simdist.errors import InputError, join_first
 from simdist.machine.terminal import print_notice
@@ -43,6 +44,7 @@ UPLOAD_LIMIT_BYTES = 4 * 512 * 2**20
 
 #: Set by Ray for the driver of a submitted job.
 _JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+_PACKAGING = "ray._private.runtime_env.packaging"
 _UPLOAD = "upload_py_modules_if_needed"
 
 #: An absolute path: bare, as a corpus (``file:PATH``), or as a class in a file (``PATH.py:Name``, with optional
@@ -79,10 +81,11 @@ def build_runtime_env() -> dict[str, Any]:
 
 @contextmanager
 def upload_full_package() -> Iterator[None]:
-    """Keep the working directory's exclude patterns from applying to this package's upload.
+    """Keep the working directory's exclude patterns from applying to this package, and compress all uploads.
 
     Ray applies ``excludes`` to ``py_modules`` too and has no setting to prevent it. An excluded symlink named
-    ``results`` would otherwise remove ``simdist.results`` from the upload.
+    ``results`` would otherwise remove ``simdist.results`` from the upload. Ray's own archives are not compressed, and
+    nodes on slow links would not receive them in time.
     """
 
     def whole(upload: Any, env: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
@@ -91,7 +94,10 @@ def upload_full_package() -> Iterator[None]:
         env["py_modules"] = upload({**env, "excludes": ["__pycache__"]}, *args, **kwargs)["py_modules"]
         return env
 
-    with patch_private("ray._private.worker", _UPLOAD, lambda upload: partial(whole, upload)):
+    with (
+        patch_private("ray._private.worker", _UPLOAD, lambda upload: partial(whole, upload)),
+        patch_private(_PACKAGING, "ZipFile", lambda archive: partial(archive, compression=ZIP_DEFLATED)),
+    ):
         yield
 
 
@@ -121,7 +127,7 @@ def measure_upload_sizes(folder: Path, excludes: Sequence[str]) -> dict[str, int
 
     This uses private Ray functions; the result is empty if the installed Ray version lacks them.
     """
-    inside = find_private("ray._private.runtime_env.packaging")
+    inside = find_private(_PACKAGING)
     sizes: dict[str, int] = defaultdict(int)
 
     def weigh(path: Path) -> None:

@@ -22,6 +22,7 @@ PATCHES = {
     "ray._private.services:start_ray_process": (monitoring.skip_monitoring, False),
     "ray._private.node:Node.start_api_server": (isolation.disable_api_server, True),
     "ray._private.worker:upload_py_modules_if_needed": (runtime_env.upload_full_package, False),
+    "ray._private.runtime_env.packaging:ZipFile": (runtime_env.upload_full_package, False),
 }
 
 

@@ -29,6 +29,17 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+def test_uploads_are_compressed(project, tmp_path):
+    text = "To be, or not to be.\n" * 10_000
+    (project / "data/text.txt").write_text(text)
+    archive = tmp_path / "upload.zip"
+    with ray_shipping.upload_full_package():
+        packaging.create_package(str(project), archive, include_gitignore=True)
+    assert archive.stat().st_size < len(text) / 10
+    with zipfile.ZipFile(archive) as files:
+        assert files.read("data/text.txt").decode() == text
+
+
 def test_paths_of_every_form_lead_to_the_copy(project: Path, tmp_path: Path) -> None:
     data: dict[str, Any] = {
         "workload": {"name": f"{project}/model.py:Mine", "corpus": f"file:{project}/data/text.txt", "width": 16},
