@@ -105,7 +105,7 @@ class Nccl(Collectives, NcclAliases):
         if op == "all_reduce":
             candidates["tree"] = [NcclTree(homes=servers, protocol=protocol, **shared) for protocol in protocols]
             if self.nvls and gpu in NVLS_EFFICIENCY and _supports_nvls(servers, cards):
-                candidates["nvls"] = [Nvls(servers=servers, gpu=gpu)]
+                candidates["nvls"] = [Nvls(servers=servers, gpu=gpu, buffer=self.buffer)]
         elif op != "broadcast" and not servers and SIMPLE in protocols:
             candidates["pat"] = [NcclPat(gpu=gpu, buffer=self.buffer)]
         forced = candidates.get(self.algorithm) if op == "all_reduce" else None

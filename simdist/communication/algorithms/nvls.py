@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan
-from simdist.communication.algorithms.nccl_model import Gpu, HopLatencies, NcclCostModel
+from simdist.communication.algorithms.nccl_model import NCCL_BUFFER_BYTES, Gpu, HopLatencies, NcclCostModel
 from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.transfers import BoolArray, IntArray, Moves, Phase, chunk_offsets
 from simdist.communication.algorithms.trees import (
@@ -39,6 +39,7 @@ class Nvls(Plan):
         servers: server index of each rank. All servers must have the same number of ranks.
         gpu: GPU model.
         far: whether to include the network's latency. True for timing, False for algorithm selection.
+        buffer: bytes in flight per connection.
     """
 
     name: ClassVar[str] = "nvls"
@@ -46,6 +47,7 @@ class Nvls(Plan):
     servers: tuple[int, ...]
     gpu: Gpu
     far: bool = True
+    buffer: int = NCCL_BUFFER_BYTES
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         heads, head_of = self._heads(op, members)
@@ -77,7 +79,7 @@ class Nvls(Plan):
             hops = HopLatencies.from_edges(latency, crossing, known=self.far, tree=edges)
             return group.nvls_seconds(payload_bytes, transfer_seconds, hops)
 
-        return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds)
+        return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds, self.buffer)
 
     def _heads(self, op: str, members: int) -> tuple[IntArray, IntArray]:
         assert op == "all_reduce", "NVLS supports only all_reduce"

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 import simdist
 from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, StepOps
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.builtin_topologies.wan import Wan
 from simdist.timing.collectives.tcp_slow_start import compute_delay, compute_message_delay
@@ -147,6 +148,16 @@ def test_what_fits_into_a_window_does_not_wait() -> None:
     assert priced(OCEAN, 2, "direct", "all_gather", 2 * size) == pytest.approx(0.080 + size * 8 / 10e9)
     near = Star(bandwidth="400Gbit/s", latency="100us")  # RDMA
     assert priced(near, 2, "direct", "all_gather", 2 * 10**9) == pytest.approx(0.0002 + 0.02)
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "tree", "nvls"])
+def test_twice_the_buffer_halves_every_nccl_all_reduce_on_a_long_link(algorithm):
+    ocean = Sites(site_size=8, bandwidth="400Gbit/s", latency="80ms", window="1GiB")
+    small, large = (
+        priced(ocean, 16, f"nccl(algorithm={algorithm}, buffer={buffer})", "all_reduce", 100_000 * MIB)
+        for buffer in ("1MiB", "2MiB")
+    )
+    assert small / large == pytest.approx(2, rel=0.01)
 
 
 def test_nccl_has_two_connections_a_ring_and_four_mebibytes_on_each() -> None:
