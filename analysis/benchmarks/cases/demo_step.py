@@ -13,7 +13,7 @@ from analysis.benchmarks.case import (
 )
 
 SCENARIO = HERE / "sides" / "demo_orth_dion.py"
-#: Within the warm-up of the learning rate, and too few for rounding differences to grow.
+#: Too few for rounding differences to grow.
 STEPS = 14
 PLAIN = "plain loop"
 
@@ -21,6 +21,7 @@ PLAIN = "plain loop"
 def case(size: Size) -> Case:
     batch = 1 if size.quick else 4
     common: dict[str, object] = {"steps": size.steps if size.quick else STEPS, "workload.batch": batch}
+    common["lr_schedule.warmup"] = 2 * STEPS  # the plain loop implements only this part of the schedule
     if size.quick:
         shape = {"width": size.width, "depth": size.depth, "context": size.context, "corpus": "stdlib"}
         common |= {f"workload.{key}": value for key, value in shape.items()}
