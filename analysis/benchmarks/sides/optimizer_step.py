@@ -131,7 +131,7 @@ def run_ranks(work: Callable[[], None], folder: Path) -> None:
 
     ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**15)  # freed tensors then leave the resident set
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    torch._dynamo.config.disable = True  # microsoft/dion compiles for GPUs, and ours does not
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"  # microsoft/dion compiles for GPUs, and ours does not
     context = multiprocessing.get_context("fork")
     ranks = [context.Process(target=join_and_work, args=(rank,)) for rank in range(RANKS)]
     for process in ranks:
