@@ -1,10 +1,13 @@
-"""Apply a seeded sample of Cosmic Ray's one-line mutations, and print those that the matching quick tests miss.
+"""Apply a seeded sample of Cosmic Ray's one-line mutations, and print those that the quick tests miss.
 
     make test-mutations ARGS="--seed 1"
 
 Each area gets an equal share of the sample, and each line in it the same chance. With ``--since COMMIT``, the sample is
-of the package's lines that are newer than that commit. The mutants run in copies of the working tree. Only reading can
-tell whether a survivor is equivalent to the original. A mutant whose tests time out does not count as caught.
+of the package's lines that are newer than that commit.
+
+The quick suite runs once to find the test files that execute each sampled line, and each mutant then runs against those
+files, in a copy of the working tree. A mutant whose tests time out does not count as caught. Only reading can tell
+whether a survivor is equivalent to the original.
 """
 
 import argparse
@@ -24,19 +27,27 @@ from pathlib import Path
 from queue import Queue
 from typing import NamedTuple
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
-#: The tests that match each package, after those of its own folder.
-AREAS = {
-    "optimizers": [],
-    "communication": ["tests/timing/collectives"],
-    "timing": ["tests/runs/replay", "tests/engines/event"],
-    "results": ["tests/commands", "tests/api"],
-    "planner": ["tests/commands"],
-    "launcher": ["tests/commands"],
-}
-#: The same for packages that only ``--since`` samples.
-RELATED_TESTS = AREAS | {"api": ["tests/results"], "commands": ["tests/planner"], "studies": ["tests/results/compare"]}
+AREAS = ("optimizers", "communication", "timing", "results", "planner", "launcher")
 TIMEOUT_SECONDS = 600
+#: The number of test files that run first, because collecting all files can take longer than catching the mutant.
+NEAREST_FILES = 4
+PYTEST = (sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider")
+#: A module that logs which test executes a sampled line. The processes that a test starts inherit its name.
+PROBE = """
+import os
+
+seen = set()
+
+def record(index):
+    entry = index, os.environ.get("PYTEST_CURRENT_TEST")
+    if entry[1] and entry not in seen:
+        seen.add(entry)
+        with open({log!r}, "a", encoding="utf-8") as log:
+            print(index, entry[1].partition("::")[0], file=log)
+"""
 
 
 class Mutant(NamedTuple):
@@ -105,31 +116,87 @@ def draw_sample(lines, count, draw):
     return sample
 
 
-def is_caught(tree, file):
-    """Run the matching tests of a mutated file in a copy of the working tree: the nearest first, then its importers."""
-    area = file.parts[1]
-    folders = [Path("tests", *file.parts[1:end]) for end in range(len(file.parts) - 1, 1, -1)]
-    folders += RELATED_TESTS.get(area, ())
-    own = sorted((tree / "tests" / area).rglob(f"test_*{file.stem}*.py"))
-    tests = [path for folder in folders for path in sorted((tree / folder).rglob("test_*.py"))]
-    module = re.escape(".".join(file.with_suffix("").parts))
-    tests += [
-        path for path in sorted((tree / "tests").rglob("test_*.py")) if re.search(rf"from {module} ", path.read_text())
-    ]
-    command = [sys.executable, "-B", "-m", "pytest", "-xq", "-p", "no:cacheprovider", file, *dict.fromkeys(own + tests)]
+def find_statements(module, line):
+    """Return the statement that contains a line or, if the line runs on import, the first of every function."""
+    functions = [node for node in ast.walk(module) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    bodies = [function.body[1:] if ast.get_docstring(function) else function.body for function in functions]
+    nodes = [node for body in bodies for statement in body for node in ast.walk(statement)]
+    enclosing = [node for node in nodes if isinstance(node, ast.stmt) and node.lineno <= line <= node.end_lineno]
+    return [max(enclosing, key=lambda node: node.lineno)] if enclosing else [body[0] for body in bodies if body]
+
+
+def insert_probes(source, lines):
+    """Return ``source`` with a call of the probe before each of ``lines``, which are keyed by their sample index."""
+    module = ast.parse(source)
+    probes = defaultdict(list)
+    for index, line in lines.items():
+        for statement in find_statements(module, line):
+            probes[statement] += ast.parse(f"__import__('simdist.probe').probe.record({index})").body
+
+    class Inserter(ast.NodeTransformer):
+        def visit(self, node):
+            self.generic_visit(node)
+            return [*probes[node], node] if node in probes else node
+
+    return ast.unparse(Inserter().visit(module))
+
+
+def copy_tree(tree):
+    """Copy the working tree to a new folder, without its environment and outputs."""
+    outputs = {".venv", ".mypy_cache", "build", "runs"}
+    return shutil.copytree(ROOT, tree, ignore=lambda folder, _: outputs if Path(folder) == ROOT else ())
+
+
+def run_tests(tree, arguments, timeout=None):
+    """Return the IDs of the tests that fail in a copy of the working tree, or of the files that cannot be imported."""
     environment = os.environ | {"PYTHONPATH": str(tree), "OMP_NUM_THREADS": "1"}
-    output = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    with subprocess.Popen(command, cwd=tree, env=environment, start_new_session=True, **output) as process:
-        try:
-            return process.wait(TIMEOUT_SECONDS) != 0
-        except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)
-            print(f"The tests of {file} timed out.", flush=True)
-            return False
+    with tempfile.TemporaryFile("w+") as output:
+        options = {"cwd": tree, "env": environment, "stdout": output, "stderr": output, "start_new_session": True}
+        with subprocess.Popen([*PYTEST, *arguments], **options) as process:
+            try:
+                status = process.wait(timeout)
+            except BaseException:
+                os.killpg(process.pid, signal.SIGKILL)
+                raise
+        output.seek(0)
+        failures = re.findall(r"^(?:FAILED|ERROR) ([^\s\[]+\.py[^\s\[]*)", output.read(), re.MULTILINE)
+    if status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        return []
+    return failures or [argument for argument in arguments if ".py" in argument]
 
 
-def try_mutant(mutant, trees):
-    """Return whether the tests catch a mutant, and print it if they do not."""
+def find_tests(tree, sample, options):
+    """Return the test files for each mutant, nearest first: those that execute its line, or import its module."""
+    log = tree / "probes.log"
+    (tree / "simdist" / "probe.py").write_text(PROBE.format(log=str(log)), "utf-8")
+    for file in {mutant.file for mutant in sample}:
+        lines = {index: mutant.line for index, mutant in enumerate(sample) if mutant.file == file}
+        (tree / file).write_text(insert_probes((tree / file).read_text("utf-8"), lines), "utf-8")
+    # Tests of the package's structure notice the probes, which does no harm.
+    for test in run_tests(tree, options):
+        print(f"Fails with the probes: {test}", flush=True)
+    counts = [Counter() for _ in sample]
+    for index, test in map(str.split, log.read_text("utf-8").splitlines()):
+        if (tree / test).is_file():
+            counts[int(index)][test] += 1
+    sources = {str(path.relative_to(tree)): path.read_text("utf-8") for path in (tree / "tests").rglob("test_*.py")}
+    return [rank_tests(mutant.file, own, sources) for mutant, own in zip(sample, counts, strict=True)]
+
+
+def rank_tests(file, counts, sources):
+    """Order the test files of a mutated file, given how many tests of each execute the line, and all tests' sources."""
+    module = ".".join(file.with_suffix("").parts)
+    importers = {test for test, source in sources.items() if f"from {module} " in source}
+
+    def measure_closeness(test):
+        shared_folders = len(set(file.parts) & set(Path(test).parts))
+        return test in counts, file.stem in test, test in importers, shared_folders, counts[test], test
+
+    return sorted(importers | set(counts), key=measure_closeness, reverse=True)
+
+
+def try_mutant(mutant, tests, trees):
+    """Run test files against a mutant until one fails, print the verdict, and return the failures."""
     from cosmic_ray import plugins
     from cosmic_ray.mutating import mutate_code
 
@@ -137,13 +204,21 @@ def try_mutant(mutant, trees):
     source = (tree / mutant.file).read_text("utf-8")
     mutated = mutate_code(source, plugins.get_operator(mutant.operator)(), mutant.occurrence)
     (tree / mutant.file).write_text(mutated, "utf-8")
-    caught = is_caught(tree, mutant.file)
+    failures = []
+    verdict = f"survives {len(tests)} test files"
+    try:
+        for batch in filter(None, (tests[:NEAREST_FILES], tests[NEAREST_FILES:])):
+            failures = failures or run_tests(tree, ["-x", *batch], TIMEOUT_SECONDS)
+    except subprocess.TimeoutExpired:
+        verdict = "timed out"
     (tree / mutant.file).write_text(source, "utf-8")
     trees.put(tree)
-    if not caught:
+    if failures:
+        print(f"{mutant.file}:{mutant.line} is caught by {failures[0]}", flush=True)
+    else:
         changes = [line for line in difflib.ndiff(source.splitlines(), mutated.splitlines()) if line[0] in "+-"]
-        print(f"{mutant.file}:{mutant.line}", *changes, sep="\n  ", flush=True)
-    return caught
+        print(f"{mutant.file}:{mutant.line} {verdict}", *changes, sep="\n  ", flush=True)
+    return failures
 
 
 def main():
@@ -161,21 +236,16 @@ def main():
         count = len(range(index, args.count, len(pools)))
         sample += draw_sample(lines, count, random.Random(f"{args.seed}/{name}"))
     totals = Counter(mutant.file.parts[1] for mutant in sample)
+    parallel = [f"--numprocesses={args.jobs}", "--dist=loadfile", "--no-loadscope-reorder", "--max-worker-restart=0"]
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(args.jobs) as pool:
         trees = Queue()
         for job in range(args.jobs):
-            tree = Path(folder, str(job))
-            for name in ("simdist", "tests", "scenarios", "analysis", "docs"):
-                shutil.copytree(ROOT / name, tree / name)
-            for file in (*ROOT.glob("*.md"), *ROOT.glob("*.toml"), *ROOT.glob("*.py")):
-                shutil.copy(file, tree)
-            trees.put(tree)
-        # Otherwise, every mutant would count as caught.
-        failures = pool.map(lambda area: is_caught(tree, Path("simdist", area, "__init__.py")), totals)
-        for area, fails in zip(totals, failures, strict=True):
-            if fails:
-                sys.exit(f"The tests of {area} fail without a mutation.")
-        results = list(pool.map(lambda mutant: try_mutant(mutant, trees), sample))
+            trees.put(copy_tree(Path(folder, str(job))))
+        tests = find_tests(copy_tree(Path(folder, "probed")), sample, parallel)
+        results = list(pool.map(lambda mutant, own: try_mutant(mutant, own, trees), sample, tests))
+        catchers = sorted({test for failures in results for test in failures})
+        if catchers and (broken := run_tests(trees.get(), [*parallel, *catchers])):
+            sys.exit(f"These tests also fail without a mutation: {', '.join(broken)}")
     caught = Counter(mutant.file.parts[1] for mutant, result in zip(sample, results, strict=True) if result)
     print(f"Caught {caught.total()} of {totals.total()}:", ", ".join(f"{x} {caught[x]}/{totals[x]}" for x in totals))
 
