@@ -115,7 +115,7 @@ fidelity: $(STAMP) ## compare simulated times with the committed measurements
 fidelity-measure: $(STAMP) ## first measure missing cases (needs root, iproute2, python3-simgrid; up to an hour)
 	$(BIN)/python -m analysis.fidelity --measure
 
-bench: $(STAMP) ## smoke-test the benchmarks, then measure the tables of docs/benchmarks.md (an hour on two idle cores, plus installing Flower once)
+bench: $(STAMP) ## smoke-test the benchmarks, then measure the tables of docs/benchmarks.md (two hours on two idle cores, plus installing Flower once)
 	$(BIN)/python -m pytest tests/analysis/test_benchmarks.py -m bench
 	$(BIN)/python -m analysis.benchmarks --make-flower
 

@@ -3,7 +3,7 @@
 Writes all samples to ``results.json``, and from them the tables and figure of ``docs/benchmarks.md``. Exits with status
 1 if a side fails or its losses disagree with its peer's. Keep the machine idle while it runs.
 
-    python -m analysis.benchmarks                      # all cases, about an hour on 2 idle cores
+    python -m analysis.benchmarks                      # all cases, about two hours on 2 idle cores
     python -m analysis.benchmarks --only step_time     # rerun one case and keep the other results
     python -m analysis.benchmarks --rows "4 ranks"     # rerun the rows that contain this text, with their peers
     python -m analysis.benchmarks --report             # tables and figure from saved results
