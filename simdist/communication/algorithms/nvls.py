@@ -79,7 +79,7 @@ class Nvls(Plan):
             hops = HopLatencies.from_edges(latency, crossing, known=self.far, tree=edges)
             return group.nvls_seconds(payload_bytes, transfer_seconds, hops)
 
-        return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds, self.buffer)
+        return Stream(edges, -(-payload_bytes // (2 * len(heads))), seconds, self.buffer, as_known=not self.far)
 
     def _heads(self, op: str, members: int) -> tuple[IntArray, IntArray]:
         assert op == "all_reduce", "NVLS supports only all_reduce"

@@ -21,7 +21,7 @@ from simdist.communication.algorithms import (
 )
 from simdist.communication.algorithms.base import Collectives
 from simdist.communication.descriptors import CollectiveOp
-from simdist.network import Line, Network, Star, TwoLevel
+from simdist.network import Line, Network, Sites, Star, TwoLevel
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.step_time import StepSimulator
@@ -136,3 +136,13 @@ def test_groups_of_one_shape_share_a_choice_although_their_links_differ() -> Non
 def test_single_rank_group_takes_no_time_with_any_algorithm() -> None:
     for name in collectives.names():
         assert seconds(Star().network(4), (4, 1), collectives_named(name), "all_reduce", 1000, "shards") == 0.0
+
+
+@pytest.mark.parametrize("size", [2**16, 2**24, 2**30])
+def test_nccl_selects_without_knowing_a_long_link_between_sites(size):
+    selected = []
+    for bandwidth, latency in (("100Tbit/s", "1us"), ("1Gbit/s", "30ms"), ("100Tbit/s", "80ms")):
+        network = Sites(site_size=8, bandwidth=bandwidth, latency=latency).network(16)
+        selector = AlgorithmSelector(network, (1, 16), collectives_named("nccl"))
+        selected.append(selector.select_plans("shards", "all_reduce", size, 0))
+    assert selected[0] == selected[1] == selected[2]
