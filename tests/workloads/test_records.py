@@ -91,6 +91,16 @@ def test_file_names_define_splits_and_fields_define_shards(tmp_path):
     assert {decode(shards.sample(shard, 0, 1))[1] for shard in range(2)} == {"x", "y"}
 
 
+@pytest.mark.parametrize("field", [None, "source"])
+@pytest.mark.parametrize("order", ["xyzxyz", "zxyzxy"])
+def test_records_without_a_source_form_one_shard_wherever_they_are(tmp_path, order, field):
+    rows = [{"prompt": "p", "completion": x} | ({} if x == "z" else {"source": x}) for x in order]
+    write(tmp_path / "train.jsonl", rows)
+    write(tmp_path / "val.jsonl", [PAIR])
+    shards = read(f"file:{tmp_path}").split_data(Partition(name="source", field=field), 3, None)
+    assert {decode(shards.sample(shard, 0, 1))[1] for shard in range(3)} == {"x", "y", "z"}
+
+
 @pytest.mark.parametrize(
     ("last", "context", "match"),
     [

@@ -108,7 +108,8 @@ def _read_column(dataset: Any, field: str | int) -> Sequence[Hashable] | None:
         if field == "source":
             return [part for part, size in enumerate(np.diff([0, *dataset.cumulative_sizes])) for _ in range(size)]
         return None
-    if _to_label(_look_up(_load_example(dataset, 0), field)) is None:
+    probed = len(dataset) if type(dataset) is list else 1  # other datasets may be slow to load
+    if all(_to_label(_look_up(_load_example(dataset, i, seeded=i > 0), field)) is None for i in range(probed)):
         return None
     if type(dataset) is TensorDataset:
         return _to_labels(_look_up(dataset.tensors, field))

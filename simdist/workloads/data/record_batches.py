@@ -99,7 +99,7 @@ class RecordBatches:
     def split_data(self, partition: Partition, count: int, target: str | None) -> DataShards:
         """Divide the training records into ``count`` shards. Records without a source have that of their folder."""
         fields = [record.fields for record in self.records]
-        if partition.field is None and not fields[0].keys() & {*SOURCE_FIELDS, *LABEL_FIELDS} - {"labels"}:
+        if partition.field is None and not set().union(*fields) & {*SOURCE_FIELDS, *LABEL_FIELDS} - {"labels"}:
             fields = [{**one, "source": one["folder"]} for one in fields]
         return split_dataset(
             fields, self._training, partition, count, batch=self._batch, seed=self._seed, load=self._load
