@@ -101,8 +101,25 @@ def list_new_lines(commit):
     return lines
 
 
+def apply_mutant(mutant, source):
+    """Return the source of a mutant's file with the mutation."""
+    from cosmic_ray import plugins
+    from cosmic_ray.mutating import mutate_code
+
+    return mutate_code(source, plugins.get_operator(mutant.operator)(), mutant.occurrence)
+
+
+def is_valid(mutant):
+    """Return whether a mutant compiles. Any test would catch a syntax error, such as ``{//x}`` for ``{**x}``."""
+    try:
+        ast.parse(apply_mutant(mutant, (ROOT / mutant.file).read_text("utf-8")))
+    except SyntaxError:
+        return False
+    return True
+
+
 def draw_sample(lines, count, draw):
-    """Draw lines evenly until ``count`` of them have mutants, which spares parsing every file."""
+    """Draw lines evenly until ``count`` of them have valid mutants, which spares parsing every file."""
     draw.shuffle(lines)
     places = {}
     sample = []
@@ -112,7 +129,9 @@ def draw_sample(lines, count, draw):
         if file not in places:
             places[file] = list_places(file)
         if own := [mutants for mutants in places[file] if mutants[0].line == line]:
-            sample.append(draw.choice(draw.choice(own)))
+            mutant = draw.choice(draw.choice(own))
+            if is_valid(mutant):
+                sample.append(mutant)
     return sample
 
 
@@ -197,12 +216,9 @@ def rank_tests(file, counts, sources):
 
 def try_mutant(mutant, tests, trees):
     """Run test files against a mutant until one fails, print the verdict, and return the failures."""
-    from cosmic_ray import plugins
-    from cosmic_ray.mutating import mutate_code
-
     tree = trees.get()
     source = (tree / mutant.file).read_text("utf-8")
-    mutated = mutate_code(source, plugins.get_operator(mutant.operator)(), mutant.occurrence)
+    mutated = apply_mutant(mutant, source)
     (tree / mutant.file).write_text(mutated, "utf-8")
     failures = []
     verdict = f"survives {len(tests)} test files"
