@@ -244,6 +244,27 @@ def test_a_method_whose_losses_depend_on_its_replicas_keeps_them_on_one_site():
     assert not comparison.differences
 
 
+def test_plans_name_fixed_sizes_start_ups_and_rejected_methods():
+    [cluster] = build_plan_scenarios(MODEL, SMALL, {}, SiteLayout(**CLUSTER)).values()
+    methods = {
+        "Late": {"compression.replicas": {"name": "powersgd", "rank": 1, "start": 1000}},
+        "Wrong": {"optimizer.lr": -1},
+    }
+    multipliers = dict.fromkeys(methods, TokenMultiplier(1.0, source="budgets"))
+    comparison = compare_plans(cluster, methods, multipliers, SMALL)
+    assert ([*comparison.choices], comparison.tokens) == (["Late"], 100e9)
+    assert comparison.fixed_settings == {"Late": ["compression.replicas.rank=1"]}
+    assert comparison.choices["Late"].slow_link_bytes > 0
+    assert comparison.setup["Model"].endswith(" 512 tokens per step")
+    for part in ("Left out Wrong: optimizer.lr", "One site alone", "0.8 to 1.8", "start-up of 1,000 steps"):
+        assert sum(part in note for note in comparison.notes) == 1
+    with pytest.raises(InputError, match=r"AdamW.*memory"):
+        compare_plans(override(cluster, {"compute.memory": "1MB"}), {"AdamW": {}}, {"AdamW": TokenMultiplier(1.0)})
+    for tokens in (0, -1, float("inf"), "1B"):
+        with pytest.raises(InputError, match=f"tokens: got {tokens!r}"):
+            compare_plans(cluster, methods, multipliers, SMALL, tokens)
+
+
 class GatheringMuon(Muon):
     form: Literal["gather"] = "gather"
 

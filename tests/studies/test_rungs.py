@@ -115,7 +115,7 @@ def test_a_method_that_lacks_a_setting_or_has_its_own_stays_as_it_is():
         ),
         ([{}, {"workload.rows": 10}], {}, "base and rows=10"),
         ([{"optimizer.lr": 1}], {"tuning": {"over": {"optimizer.lr": [1, 2]}}}, "optimizer.lr"),
-        ([{"workload.rows": 20}], {"tuning": {"over": {"steps": [40, 80]}}}, "rungs.*steps"),
+        ([{"workload.rows": 20}], {"tuning": {"over": {"steps": [40, 80]}}}, "rungs: got a tuning grid for 'steps'"),
         ([{"accumulate": 4}], {"methods": {"A": {"accumulate": 2}}}, "accumulate"),
         ({"workload.rows": [10, 20], "mesh.replicas": [2]}, {}, "rungs.*mesh.replicas"),
         ([{}], {"tuning": {"start": {"SGD": {"optimizer.lr": 1}}}}, "start.*optimizer.lr"),

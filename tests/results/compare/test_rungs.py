@@ -16,8 +16,11 @@ from simdist.results.figures.ladder import draw_ladder, plot_multipliers
 from simdist.results.figures.style import line_styles
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import build_report_data, write_report
+from simdist.results.summary_tables.ladder import describe_order
 from simdist.studies.comparison import build_comparison
-from tests.runs.resumed_runs import keep_figures
+from tests.runs.resumed_runs import call, keep_figures, report_quickly
+
+__all__ = ["call"]  # a fixture
 
 #: The speed at which each method's loss falls, by width. The order of the methods changes.
 RATES = {16: {"AdamW": 0.02, "Dion": 0.04}, 8: {"AdamW": 0.04, "Dion": 0.02}}
@@ -62,6 +65,7 @@ def test_each_size_has_the_conclusion_of_its_own_runs(write_sizes, tmp_path):
 
 def test_each_size_is_timed_to_its_own_target(write_sizes, tmp_path):
     write_sizes({8: {"AdamW": 0.01, "Dion": 0.02}, 16: {"AdamW": 0.02, "Dion": 0.04}})
+    assert "all 2 rungs: Dion, AdamW." in describe_order(compare([tmp_path]))
     times = simdist.load(tmp_path).time_to_target()
     for width in (8, 16):
         alone = simdist.load(*sorted(tmp_path.glob(f"*-{width}"))).time_to_target()
@@ -82,9 +86,28 @@ def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
     rows = [row for row in build_report_data(comparison)["ladder"] if row["method"] == "Dion"]
     assert [row["parameters"] for row in rows] == [64, 256, 1024]
     assert [row["token multiplier"] for row in rows] == pytest.approx([2, 0.5, 0.25], rel=0.01)
-    [axes] = draw_ladder(comparison).figure.axes
+    assert all(row["best seed"] == row["worst seed"] == pytest.approx(row["token multiplier"]) for row in rows)
+    drawn = draw_ladder(comparison)
+    assert "arrow" not in drawn.caption
+    [axes] = drawn.figure.axes
     assert [row["token multiplier"] for row in rows] in [[*line.get_ydata()] for line in axes.lines]
     assert [tick.get_text().split()[0] for tick in axes.get_xticklabels()] == ["64", "256", "1,024"]
+
+
+def test_the_figure_draws_seeds_as_dots_and_bounds_as_arrows_beside_their_rung():
+    multipliers = {
+        "AdamW": TokenMultiplier(1.0, {0: 1.0}, is_baseline=True),
+        "Dion": TokenMultiplier(2.0, {0: 1.0, 1: 4.0}),
+        "Lion": TokenMultiplier(math.inf, bound="lower", limit=3.0),
+        "Muon": TokenMultiplier(0.5, bound="upper", limit=0.5),
+    }
+    rungs = [Rung("", "", {SIZE: size, "mesh.replicas": 4}, (), None) for size in (64, 256)]
+    [axes] = plot_multipliers(dict.fromkeys(rungs, multipliers), line_styles([*multipliers]), "AdamW").axes
+    dots = [line.get_xydata().tolist() for line in axes.lines if line.get_marker() == "."]
+    assert dots == [[[rung - 1 / 32, 1], [rung - 1 / 32, 4]] for rung in (0, 1)]
+    arrows = [y for bars in axes.collections[::2] for _, y in bars.get_segments()[0]]
+    assert arrows == pytest.approx([3, 3.12, 0.48, 0.5])
+    assert (axes.get_xlabel(), axes.get_xlim()) == ("4 replicas", (-0.4, 1.4))
 
 
 @pytest.mark.parametrize(("multiplier", "ticks"), [(1.5, [1, 1.1, 1.2, 1.3, 1.4, 1.5]), (5, [1, 2, 3, 5])])
@@ -187,3 +210,15 @@ def test_the_page_concludes_every_rung_and_links_to_the_smaller_ones(write_sizes
     assert page.index("<b>AdamW</b>") < page.index("at width 16</h1>") < page.index("<b>Dion</b>")
     assert "at width 8</h1>" in (tmp_path / "rungs/width-8/report.html").read_text()
     assert (tmp_path / "figures/multiplier_vs_rungs.png").is_file()
+
+
+def test_the_command_prints_the_ladder_and_the_caveats_of_smaller_rungs(write_sizes, tmp_path, monkeypatch, call):
+    report_quickly(monkeypatch)
+    write_sizes()
+    summary = tmp_path / "Dion-8" / "summary.json"
+    summary.write_text(json.dumps(json.loads(summary.read_text()) | {"status": "diverged"}))
+    status, printed, errors = call("report", tmp_path)
+    assert status == 0, errors
+    assert "\nAt width 16:\n" in printed.partition("token multiplier")[2]
+    assert "Note: At width 8:" in printed + errors
+    assert (printed + errors).count("One seed") == 1
