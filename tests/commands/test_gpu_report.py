@@ -4,25 +4,28 @@ import json
 import os
 import time
 from functools import partial
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from simdist.commands import gpu_report
 from simdist.errors import RunError
+from simdist.scenario.overrides import override
 from simdist.testing import gpu_checks
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture
 
 
-@pytest.mark.slow
 def test_every_check_runs_after_an_error_or_a_crash(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     checks = {
         "error": partial(int, "x"),
         "crash": partial(os._exit, 7),
-        "fine": partial(gpu_checks.Finding, "good", {"figure": 1}),
+        # A real Finding would import torch in the new process.
+        "fine": partial(SimpleNamespace, _asdict=partial(dict, text="good", figures={"figure": 1})),
     }
     with pytest.raises(RunError, match=r"error, crash\.") as caught:
         gpu_report.report_checks(checks, {"torch": "2"})
@@ -32,6 +35,7 @@ def test_every_check_runs_after_an_error_or_a_crash(tmp_path, monkeypatch):
     assert report["installation"] == {"torch": "2"}
     assert [result["passed"] for result in report["checks"].values()] == [False, False, True]
     assert "ValueError" in report["checks"]["error"]["traceback"]
+    assert report["checks"]["error"]["text"].startswith("ValueError: invalid literal")
     assert "status 7" in report["checks"]["crash"]["text"]
     assert report["checks"]["fine"]["figures"] == {"figure": 1}
 
@@ -66,3 +70,23 @@ def test_nccl_is_checked_with_two_gpus(monkeypatch, count, has_nccl):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
     assert ("NCCL" in gpu_checks.list_checks("h100")) == has_nccl
+
+
+@pytest.mark.parametrize("check", [gpu_checks.check_engine, gpu_checks.check_optimizer, gpu_checks.check_resume])
+def test_the_checks_pass_with_the_cpu_as_the_device(monkeypatch, check):
+    monkeypatch.setattr(gpu_checks, "STEPS", 2)
+    monkeypatch.setitem(gpu_checks._SMALL_WORKLOAD, "depth", 1)
+    monkeypatch.setattr(gpu_checks, "_make_scenario", partial(gpu_checks._make_scenario, device="cpu"))
+    figures = check().figures
+    assert figures == {"relative_error": 0} or len(figures["params_sha256"]) == 64
+
+
+def test_both_loops_give_their_median_step_and_their_peak_memory(monkeypatch):
+    small = {"workload.width": 16, "workload.depth": 1, "workload.hidden": 16, "workload.context": 8}
+    scenario = override(gpu_checks._make_timed_scenario("h100"), {**small, "steps": 4, "engine.device": "cpu"})
+    squares = (tick**2 for tick in count())
+    monkeypatch.setattr(gpu_checks, "time", SimpleNamespace(perf_counter=squares.__next__))
+    monkeypatch.setattr(torch.cpu, "reset_peak_memory_stats", lambda: None, raising=False)
+    monkeypatch.setattr(torch.cpu, "max_memory_allocated", lambda: 1_234_567, raising=False)
+    # The plain loop's steps take 1, 3 and 5 seconds, and simdist's 9, 11 and 13.
+    assert gpu_checks.measure_speed(scenario).text.startswith("plain loop 3s, 1.23MB; simdist 11s, 1.23MB; plan ")

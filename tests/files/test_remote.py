@@ -198,15 +198,17 @@ def test_nothing_is_overwritten_but_a_sweep_goes_on(run: Path, tmp_path: Path) -
     assert not claim_url(URL, "run"), "what a first try left when it could not start"
     push(run, URL)
     for kind in ("run", "sweep"):
-        with pytest.raises(InputError, match="holds a run"):
+        with pytest.raises(InputError, match="holds a run") as caught:
             claim_url(URL, kind)  # type: ignore[arg-type]  # a plain str in the loop
+        assert ("--resume" in str(caught.value)) == (kind == "run")
     fsspec.filesystem("journal").pipe_file("journal://other/file.txt", b"")
     with pytest.raises(InputError, match=r"--out.*'journal://other'.*holds files"):
         claim_url("journal://other", "run")
     fsspec.filesystem("journal").pipe_file("journal://sweep/sweep.yaml", b"")
     assert claim_url("journal://sweep", "sweep")
-    with pytest.raises(InputError, match="holds a sweep"):
+    with pytest.raises(InputError, match="holds a sweep") as caught:
         claim_url("journal://sweep", "run")
+    assert "--resume" not in str(caught.value)
 
 
 def test_where_there_is_nothing_nothing_can_be_pulled(tmp_path: Path) -> None:

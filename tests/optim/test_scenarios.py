@@ -1,11 +1,14 @@
 """``build_optimizer`` makes a scenario's updates and sends its bytes, or names the settings that it leaves out."""
 
+import copy
+from unittest import mock
+
 import pytest
 import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.optim import build_optimizer
+from simdist.optim import build_optimizer, scenario_optimizer
 from simdist.optim.uncarried_settings import UNCARRIED
 from simdist.scenario.loading import override
 from tests.optim import scenario_checks
@@ -106,6 +109,57 @@ def test_a_setting_that_is_left_out_is_named(settings):
         build_optimizer(make_single("muloco"), make_model(), settings)
     [line] = str(caught[0].message).splitlines()[1:]
     assert line.strip().startswith(next(iter(settings)))
+
+
+@pytest.mark.parametrize(
+    ("policy", "clipping", "buckets"), [("dataflow", None, 3), ("dataflow", 1.0, None), ("none", None, None)]
+)
+def test_buckets_are_carried_unless_clipping_needs_all_gradients(policy, clipping, buckets):
+    overlap = {"policy": policy} | ({"buckets": 3} if policy == "dataflow" else {})
+    settings = {"overlap": overlap, "clip_grad_norm": clipping}
+    with (
+        mock.patch.object(scenario_optimizer, "RuleOptimizer", wraps=scenario_optimizer.RuleOptimizer) as created,
+        pytest.warns(UserWarning, match="mesh.replicas") as caught,
+    ):
+        build_optimizer(make_scenario("global clipping", 1), make_model(), settings)
+    assert created.call_args.kwargs["buckets"] == buckets
+    assert ("overlap.policy" in str(caught[0].message)) == bool(clipping)
+
+
+def take_steps(model, optimizer, steps):
+    for step in steps:
+        tokens, targets = draw_batch(0, step)
+        compute_loss(model(tokens), targets).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def test_a_copy_continues_the_round():
+    model = make_model()
+    optimizer, _ = build_optimizer(make_single("diloco", **{"wire.outer": None}), model)
+    take_steps(model, optimizer, [1])
+    copied_model, copied_optimizer = copy.deepcopy((model, optimizer))
+    take_steps(model, optimizer, range(2, STEPS + 1))
+    take_steps(copied_model, copied_optimizer, range(2, STEPS + 1))
+    torch.testing.assert_close(copied_model.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+def test_a_parameter_that_is_unfrozen_within_a_round_takes_the_outer_step():
+    def measure_update(outer_rate):
+        schedule = {"name": "diloco", "every": 2, "outer": {"name": "sgd", "lr": outer_rate, "momentum": 0}}
+        scenario = simdist.Scenario(
+            workload={"name": "teacher"}, optimizer={"name": "sgd", "lr": 0.1}, schedule=schedule, dtype="float64"
+        )
+        model = make_model()
+        optimizer, _ = build_optimizer(scenario, model)
+        weight = next(model.parameters()).requires_grad_(False)
+        initial = weight.clone()
+        take_steps(model, optimizer, [1])
+        weight.requires_grad_()
+        take_steps(model, optimizer, [2])
+        return (weight - initial).norm().item()
+
+    assert measure_update(0.25) / measure_update(1) == pytest.approx(0.25)
 
 
 def test_another_schedule_is_rejected():

@@ -41,6 +41,21 @@ class SmallestScale(Averaging):
         return grad.sign() * grad.flatten(1).norm(dim=1).min()
 
 
+class FirstScale(Averaging):
+    def compress(self, stack, grad, step):
+        return grad / grad[0].norm()
+
+
+class LastScale(Averaging):
+    def compress(self, stack, grad, step):
+        return grad / grad[-1].norm()
+
+
+class ScalesPairs(Averaging):
+    def compress(self, stack, grad, step):
+        return torch.cat([pair / pair.norm() for pair in grad.split(2)])
+
+
 class ClipsLargeStacks(Averaging):
     def compress(self, stack, grad, step):
         return grad / (grad.norm() / 50).clamp(min=1)

@@ -32,6 +32,8 @@ def make_stack(rule):
         (own.Averaging(lr=0.1), 1, 1),
         (own.SharedScale(lr=0.1), COUNT, COUNT),
         (own.SmallestScale(lr=0.1), COUNT, COUNT),
+        (own.FirstScale(lr=0.1), COUNT, COUNT),
+        (own.LastScale(lr=0.1), COUNT, COUNT),
         (own.ClipsLargeStacks(lr=0.1), COUNT, COUNT),
         (own.CouplesOnce(lr=0.1), COUNT, COUNT),
         (own.CouplesRarely(lr=0.1), COUNT, COUNT),
@@ -58,6 +60,12 @@ def test_smallest_batch_follows_from_behavior_or_a_declaration(rule, simulated, 
 def test_built_in_optimizers_pass_the_trials_that_they_are_spared(case):
     stack = Stack.of(("a", "b"), SHAPE, SHAPE[0] // 2, 2, MeshShape(2, 2), 0.0)
     assert try_small_version(case.rule, stack, 1, are_divisible)
+
+
+@pytest.mark.parametrize("test", [are_independent, are_divisible])
+def test_parameters_may_depend_on_the_others_of_their_batch(test):
+    stack = Stack.of(tuple("abcd"), (4, 3), 4, 4, MeshShape(2, 1), 0.0)
+    assert [try_small_version(own.ScalesPairs(lr=0.1), stack, size, test) for size in (1, 2)] == [False, True]
 
 
 def test_trials_leave_global_state_unchanged():

@@ -80,6 +80,7 @@ def test_an_outer_step_gets_the_connections_of_the_buckets_unless_the_window_is_
     equal = ranking.rank_methods(scenario)
     buckets, outer = measure_rates(equal)
     assert (outer, equal.differences) == (pytest.approx(buckets, rel=0.1), ())
+    assert f"--set {CONNECTIONS}=1" in describe_conditions(equal, None)[0]
     row = index_rows(equal)["DiLoCo"]
     assert CONNECTIONS in row.settings.keys() - row.layout.keys()
     assert plan(vary_scenario(scenario, row.settings)).step_seconds == pytest.approx(row.plan.step_seconds)
@@ -114,6 +115,8 @@ def test_a_policy_that_holds_back_one_method_is_named_in_every_output(select, mo
     assert difference["remedy"] in text.partition("AdamW across sites")[0]
     assert "after the backward pass for Orth-Dion" in page.partition('id="sliders"')[0]
     assert "overlap" in labels[0]
+    for row in result["methods"]:
+        assert f" {row['break_even_token_factor']:.2f}x " in text
     # The upload is the slower direction.
     assert "upload rate" in labels[0]
     assert "at an upload rate of" in text

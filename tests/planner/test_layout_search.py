@@ -10,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from simdist.commands.cli import app
+from simdist.commands.plan_command import choose_layouts
 from simdist.commands.plan_summary import describe_factor_padding
 from simdist.errors import InputError
 from simdist.planner import layout_search
@@ -135,14 +136,30 @@ def test_the_search_keeps_what_the_user_has_set():
 def test_the_printed_options_give_the_printed_plan():
     settings = SMALL | {"workload.context": 128, "accumulate": 4, "mesh.shards": 2}
     command = ["plan", "llama3.2-1b", *(f"--set={key}={value}" for key, value in settings.items())]
-    first, *_ = CliRunner().invoke(app, [*command, "--best-layout"]).stdout.splitlines()
+    first, second, kept, *_ = CliRunner().invoke(app, [*command, "--best-layout"]).stdout.splitlines()
     options = shlex.split(first.removeprefix("Best layout: "))
-    chosen, typed = (
+    chosen, typed, given = (
         json.loads(CliRunner().invoke(app, [*command, *words, "--json"]).stdout)["plans"]["llama3.2-1b"]
-        for words in (["--best-layout"], options)
+        for words in (["--best-layout"], options, [])
     )
     assert chosen["best_layout"]["workload.batch"] > 1
     assert chosen["step_seconds"] == typed["step_seconds"]
+    assert second == f"  {given['step_seconds'] / chosen['step_seconds']:.2f}x the throughput of your layout."
+    assert "Replicas and stages stay" in kept
+
+
+@pytest.mark.parametrize(
+    ("settings", "parts"),
+    [
+        ({"compute.memory": "1MB"}, ["none fits"]),
+        ({"mesh.tensor": 1, "mesh.sharding": "optimizer"}, [f"{MIN_GAIN - 1:.0%} faster", "Kept", "mesh.tensor"]),
+    ],
+)
+def test_the_output_says_why_a_layout_stays(settings, parts, capsys):
+    scenario = build_scenario({"workload.context": 128, **settings})
+    assert choose_layouts({"model": scenario}, settings) == {"model": {}}
+    printed = capsys.readouterr().out
+    assert [part for part in parts if part in printed] == parts
 
 
 @pytest.mark.sample(1)

@@ -1,6 +1,7 @@
 """``check_method`` passes correct methods and names the invariant that a faulty one violates."""
 
 import math
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -101,7 +102,7 @@ def test_built_in_optimizer_passes_the_checks_of_its_updates(case):
     assert "overlap" in check_method(case.rule, meshes=[(2, 3)], skip=CHECKS.keys() - checks).passed
 
 
-@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("method", "pattern"),
     [(faulty.Refreshing(lr=0.1), "period=120, startup=0"), (faulty.LongStartup(lr=0.1), "period=1, startup=150")],
@@ -110,6 +111,8 @@ def test_undeclared_pattern_fails_with_what_to_declare(method, pattern):
     with pytest.raises(CheckFailed, match=f"{pattern}.*step_pattern") as failure:
         run_check("plan", method)
     assert failure.value.check == "plan"
+    planned, steady = map(int, re.findall(r"(\d+) bytes per", str(failure.value)))
+    assert steady == round(planned * (1 / 2 if isinstance(method, faulty.LongStartup) else 121 / 120))
 
 
 @pytest.mark.slow
