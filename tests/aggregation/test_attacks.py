@@ -70,6 +70,14 @@ def test_noise_is_as_large_as_said_new_in_each_step_and_not_in_padding(mesh: Mes
         assert fed.means[-1][1]["gain"][-1] == 0
 
 
+@pytest.mark.parametrize("honest", [0, 1])
+def test_the_honest_mean_of_a_group_with_at_most_one_honest_worker(honest):
+    mesh = MeshShape(6, 1)
+    attack = InnerProductAttack(workers=6 - honest, scale=1.0)
+    fed = feed(None, mesh, random_gradient(), "inline", steps=1, attack=attack)
+    torch.testing.assert_close(agreed(fed, 1, mesh), honest * (1 - 5) / 6 * handed_in(1)[-1])
+
+
 def test_a_little_hides_as_published() -> None:
     """Check known values of z."""
     assert ALittleIsEnough._default_z(20, 4) == pytest.approx(0.157, abs=1e-3)

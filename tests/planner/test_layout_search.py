@@ -104,6 +104,17 @@ def test_a_method_with_more_state_gets_the_layout_of_its_own_search():
     assert fit.settings == search(diloco, ["mesh.tensor"])[1].settings
 
 
+def test_layouts_that_are_added_for_more_state_are_tried_in_order_of_speed(monkeypatch):
+    shared = [(1.0, {"workload.batch": 100_000}), (3.0, {"activation_checkpointing": "full"})]
+    added = [(2.0, {"activation_checkpointing": "selective"})]
+    monkeypatch.setattr(layout_search, "_score_layouts", list)
+    monkeypatch.setattr(LayoutSearch, "_rank_once", lambda *_: shared)
+    monkeypatch.setattr(LayoutSearch, "_time_mesh", lambda *_: added)
+    scenario = build_scenario({"workload.context": 128})
+    _, fit = LayoutSearch(scenario, (), CACHE).plan_shared(scenario)
+    assert fit.settings == {"activation_checkpointing": "selective"}
+
+
 def test_a_search_that_was_started_ahead_gives_the_same_layout_and_is_not_repeated(monkeypatch):
     def finish_at_once(function):
         return partial(pickle.loads, pickle.dumps(function()))

@@ -201,6 +201,13 @@ def test_rungs_continue_the_tuning_and_reuse_each_other(tmp_path):
     ]
 
 
+def test_one_process_finishes_a_rung_before_it_tunes_the_next(tmp_path):
+    trained = []
+    execution.run_study(make_tuned_study([10, 20]), tmp_path, publish=trained.append)
+    phases = dict.fromkeys(path.relative_to(tmp_path).parts[1:3] for path in trained if path.is_dir())
+    assert [*phases] == [(rung, phase) for rung in ("rows=10", "rows=20") for phase in ("tuning", "runs")]
+
+
 @pytest.mark.slow
 def test_several_processes_train_the_final_runs_of_all_rungs_together(tmp_path, cluster):
     class Observer(SweepObserver):

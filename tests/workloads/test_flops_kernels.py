@@ -232,3 +232,7 @@ def test_nested_tensor_flops_are_the_sum_over_components() -> None:
 
     forward = 2 * 5 * 16 + 2 * 2 * 2 * (4 + 9) * 2
     assert counted(attend, x(5, 4), x(4, 4)) == Counted(forward, 2 * forward)
+
+
+def test_distances_cost_a_multiply_add_per_pair_and_dimension():
+    assert counted(lambda: torch.cdist(x(3, 1, 6, 4), x(2, 5, 4))).forward == 2 * (3 * 2) * (6 * 5) * 4

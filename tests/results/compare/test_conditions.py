@@ -11,7 +11,7 @@ import pytest
 import simdist
 from simdist.commands.report_command import report_command
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.conditions import BATCH, CONDITIONS, Amount, Rival, find_differences
+from simdist.results.compare.conditions import BATCH, CONDITIONS, Amount, Difference, Rival, find_differences
 from simdist.results.figures import comparison as figures
 from simdist.results.reporting import html_report
 from simdist.studies.comparison import build_comparison
@@ -222,3 +222,8 @@ def test_a_requested_policy_is_kept_and_its_effect_is_named(tmp_path):
     assert aligned.seconds[1] < kept.seconds[1]
     with pytest.warns(UserWarning, match="after the backward pass for Orth-Dion"):
         retimed.fastest()
+
+
+def test_many_methods_with_one_value_are_counted():
+    difference = Difference(BATCH, {"tokens": {"A": "8", "B": "8", "C": "8", "D": "16", "E": "16"}})
+    assert "8 for A and 2 others; 16 for D and E" in difference.describe()

@@ -168,3 +168,9 @@ def test_the_function_imports_a_users_class_only_with_trust(write_study, tmp_pat
     page = simdist.report(tmp_path / "study", model="gpt2-124m", sites=2, settings={"accumulate": 7}, trust=True)
     assert page == tmp_path / "study/gpt2-124m/report.html"
     assert "accumulate=7" in page.read_text()
+
+
+def test_a_loaded_study_is_planned_with_the_given_settings(write_study, tmp_path):
+    write_study()
+    comparison = simdist.load(tmp_path / "study").at_size("gpt2-124m", {"accumulate": 7}, sites=2)
+    assert comparison.choices["Rival"].settings["accumulate"] == 7

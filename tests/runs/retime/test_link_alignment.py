@@ -1,8 +1,10 @@
 """The overlap that a report gives all its runs suits each of them, whatever their order."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from simdist.runs.retime.link_alignment import align_link_use
+from simdist.runs.retime.link_alignment import _gains, align_link_use
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.timing.overlap import DDP, FSDP, Dataflow, NoOverlap
 from tests.results.reporting.planned_runs import plan_run
@@ -34,3 +36,13 @@ def test_runs_get_the_same_overlap_in_either_order(tmp_path, policies, shards, e
         aligned, sentences, _ = align_link_use(ordered, simulator, ())
         assert [simulator.read_settings(run).overlap for run in aligned] == [expected, expected]
         assert f"retimed with overlap.policy={note}" in sentences[0]
+
+
+@pytest.mark.parametrize(("own", "highest", "gains"), [(1e6, 1e9, True), (1e6, None, False), (None, 1e9, False)])
+def test_connections_are_tried_at_the_highest_bandwidth_if_the_run_has_one(own, highest, gains):
+    def simulate(run, changes):
+        has_both = changes.keys() == {"network.bandwidth", "network.parallel_connections"}
+        return {"simulated_seconds": [1.0, 2.0 if has_both else 3.0]}
+
+    changes = {"network.parallel_connections": 2}
+    assert _gains(SimpleNamespace(bandwidth=own), changes, highest, SimpleNamespace(simulate=simulate)) == gains
