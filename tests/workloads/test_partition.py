@@ -253,3 +253,10 @@ def test_dirichlet_matches_flower(alpha):
         rows.append([counts.max(0).mean() / 200, sizes.std() / 400, np.abs(counts - sizes / 10).sum() / 4000])
     mean, error = FLOWER[alpha]
     assert (np.abs(np.mean(rows, 0) - mean) < 3.5 * np.hypot(error, np.std(rows, 0) / 10)).all()
+
+
+def test_a_list_is_divided_by_a_field_that_its_first_example_lacks():
+    rows = [{}, {"source": "a"}, {"source": "b"}] * 2
+    shards = split_dataset(rows, np.arange(6), Partition(name="source"), 3, batch=1, seed=0, load=None)
+    assert sorted(shards.owners[:3]) == [0, 1, 2]
+    assert [*shards.owners[:3]] == [*shards.owners[3:]]
