@@ -199,7 +199,7 @@ def test_nothing_is_overwritten_but_a_sweep_goes_on(run: Path, tmp_path: Path) -
     push(run, URL)
     for kind in ("run", "sweep"):
         with pytest.raises(InputError, match="holds a run") as caught:
-            claim_url(URL, kind)  # type: ignore[arg-type]  # a plain str in the loop
+            claim_url(URL, kind)
         assert ("--resume" in str(caught.value)) == (kind == "run")
     fsspec.filesystem("journal").pipe_file("journal://other/file.txt", b"")
     with pytest.raises(InputError, match=r"--out.*'journal://other'.*holds files"):

@@ -71,15 +71,23 @@ def test_varlen_attention_flops_follow_the_sequence_lengths() -> None:
 def test_heads_last_attention_has_the_same_flops() -> None:
     heads_last = [x.detach().transpose(1, 2).contiguous().requires_grad_() for x in queries_keys_values()]
     expected = Counted(2 * 2 * PAIRS * SIZE, 4 * 2 * PAIRS * SIZE)
-    flash = lambda q, k, v: ATEN._flash_attention_forward(q, k, v, None, None, 16, 24, 0.0, True, False)  # noqa: E731
-    efficient = lambda q, k, v: ATEN._efficient_attention_forward(q, k, v, None, None, None, 16, 24, 0.0, 0, True)  # noqa: E731
+
+    def flash(q, k, v):
+        return ATEN._flash_attention_forward(q, k, v, None, None, 16, 24, 0.0, True, False)
+
+    def efficient(q, k, v):
+        return ATEN._efficient_attention_forward(q, k, v, None, None, None, 16, 24, 0.0, 0, True)
+
     assert counted(flash, *heads_last) == counted(efficient, *heads_last) == expected
 
 
 def test_attention_bias_gradient_adds_a_backward_matmul() -> None:
     q, k, v = queries_keys_values("v")
     bias = torch.zeros(2, 4, 16, 24, device="meta", dtype=torch.float16, requires_grad=True)
-    attend = lambda *given: ATEN._scaled_dot_product_efficient_attention(*given, True)  # noqa: E731
+
+    def attend(*given):
+        return ATEN._scaled_dot_product_efficient_attention(*given, True)
+
     assert counted(attend, q, k, v, bias) == Counted(4 * PAIRS * SIZE, 4 * PAIRS * SIZE)
 
 
