@@ -159,8 +159,13 @@ EXAMPLES = {
         if path in CUSTOM_SCENARIOS
         or Path(path).stem in ("module_task", "async_server", "orth_dion", "decoder_task", "saf_mesa", "fsgld")
     },
-    "unreleased": {
-        "scenarios/custom_orth_dion.py": HSDP | {"optimizer": {"name": "@SimpleOrthDion", "lr": 0.02, "rank": 2}}
+    "d2bd25c4": {
+        **{
+            path: FOURTH_GUIDES[path]
+            for path in FOURTH_GUIDES
+            if Path(path).stem in ("module_task", "async_server", "decoder_task")
+        },
+        "scenarios/custom_orth_dion.py": HSDP | {"optimizer": {"name": "@SimpleOrthDion", "lr": 0.02, "rank": 2}},
     },
 }
 

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
-RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae")
+RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae", "d2bd25c4")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -29,6 +29,26 @@ STUDY = {
     "methods": {"Orth-Dion": {}, "Orth-Dion, code's memory": {"optimizer.error_feedback": "code"}},
     "tuning": {"methods": {"Orth-Dion": {"optimizer.lr": [0.01, 0.02]}}, "seeds": [100], "trials": 2},
     "seeds": [0],
+}
+#: Muon reaches AdamW's final loss between its two budgets, so that its token multiplier is a value and not a bound.
+LADDER = {
+    "base": {
+        "steps": 8,
+        "workload": {"name": "teacher", "rows": 6, "columns": 5},
+        "mesh": {"replicas": 2},
+        "optimizer": {"name": "adamw", "lr": 0.01},
+        "engine": {"name": "inline"},
+    },
+    "methods": {"AdamW": {}, "Muon": {"optimizer": {"name": "muon", "lr": 0.1}}},
+    "tuning": {
+        "methods": {"Muon": {"optimizer.lr": [0.05, 0.1]}},
+        "start": {"Muon": {"optimizer.lr": 0.1}},
+        "seeds": [100],
+        "trials": 2,
+    },
+    "seeds": [0],
+    "budgets": [0.25, 1],
+    "rungs": [{"workload.rows": 6}, {"workload.rows": 12}],
 }
 #: Changes to SCENARIO, by schedule, that give a run of several synchronizations.
 SCHEDULES = {
@@ -65,11 +85,13 @@ for step in range(4):
     print("loss", loss.item())
 """
 CURVE = "step,train_loss,val_loss\n10,5.1,5.2\n30,4.0,4.2\n62,3.3,3.6\n"
+TRACE = "time,bandwidth\n0,200Mbit/s\n0.1,20Mbit/s\n"
 MEASUREMENTS = ("iperf3_bidir.txt", "ping.txt", "nccl_1x4.txt")
 INPUTS = {
     **{f"{name}.yaml": scenario for name, scenario in SCHEDULE_RUNS.items()},
     "tiny.yaml": SCENARIO,
     "tiny_study.yaml": STUDY,
+    "tiny_ladder.yaml": LADDER,
     "events.yaml": {
         **SCENARIO,
         "mesh": {"replicas": 3, "shards": 1},
@@ -84,6 +106,7 @@ RETIMED = ("imported", "imported_launch", "shapes", "extended")
 SITES = "--sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms"
 #: The retimings that the sweep ``ranks`` keeps.
 SWEEP_RETIMINGS = ("--over=network.bandwidth=1Mbit/s,100Mbit/s", "--set=overlap.policy=fsdp")
+SMALL_MODEL = "--set=workload.depth=2 --set=workload.vocabulary=512 --set=workload.context=256"
 COMMANDS = {
     "run": "run tiny.yaml --quiet --out=run",
     "events": "run events.yaml --quiet --out=events",
@@ -116,6 +139,12 @@ COMMANDS = {
     "dataflow": "run model.yaml --quiet --set=mesh.replicas=2 --set=mesh.one_hop=true --set=overlap.policy=dataflow "
     "--set=compute.device=h100 --out=dataflow",
     "dataflow_retiming": "retime dataflow --over=network.bandwidth=10Mbit/s",
+    "ladder": "study tiny_ladder.yaml --quiet --out=ladder",
+    "multipliers": f"plan model.yaml {SITES} --tokens=1M --compare --multiplier=ladder --out=multipliers",
+    "connections": f"plan gpt2-124m {SITES} {SMALL_MODEL} --set=network.window=1MB "
+    "--set=network.parallel_connections=2 --set=compute.attention_kernel=flash1 --out=connections",
+    "traced": f"run model.yaml --quiet {SITES} --set=mesh.replicas=2 --set=network.trace.path=trace.csv "
+    "--set=network.trace.link='*wan*' --out=traced",
 }
 #: The first command that a release lacks; it lacks the later ones too.
 FIRST_MISSING = {
@@ -124,9 +153,10 @@ FIRST_MISSING = {
     "57853e25": "imported",
     "02774dd4": "ranks",
     "f1ff3b83": "dataflow",
+    "916efbae": "ladder",
 }
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
-TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE}
+TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE, "trace.csv": TRACE}
 
 
 def write_inputs(folder):

@@ -101,6 +101,26 @@ RAY_DATAFLOW = {
     "engine": {"name": "ray", "actors": 2},
     "dtype": "float64",
 }
+#: The shards pad a stack of two matrices with zero matrices. ``finished/`` keeps the uninterrupted runs of these cases.
+PADDED = {
+    "workload": BASE["workload"] | {"matrices": 2, "noise": 0.1},
+    "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2},
+    "checkpoint": {"save_model": True},
+    "dtype": "float64",
+}
+PADDED_RUNS = {
+    "padded-fsdp": PADDED | {"mesh": {"shards": 8}},
+    "padded-hsdp": PADDED | {"mesh": {"replicas": 2, "shards": 4}},
+    "padded-stochastic": PADDED | {"mesh": {"replicas": 2, "shards": 4}, "wire": {"factors": "int8(bucket=8)"}},
+    # Each actor writes one worker's state, with its shard of the table as a separate file.
+    "padded-ray": PADDED
+    | {
+        "steps": RAY_DATAFLOW["steps"],
+        "workload": RAY_DATAFLOW["workload"] | {"model": "tests.compat.long_table_model:LongTableModel"},
+        "mesh": {"shards": 4},
+        "engine": {"name": "ray", "actors": 4},
+    },
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -134,7 +154,19 @@ CASES = {
     "gossip": {"schedule": {"name": "gossip"}},
     "async_server": {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
     **{f"noisy-{name}": scenario for name, scenario in SCHEDULE_RUNS.items()},
+    **PADDED_RUNS,
 }
+
+
+def clean_folder(folder):
+    """Remove the machine's paths and names from a run's folder, and the files that no test reads."""
+    summary = folder / "summary.json"
+    summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
+    for path in (*folder.rglob("*.json"), folder / "scenario.yaml"):
+        path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:").replace(f"{Path.cwd()}/", "./"))
+    anonymize(folder / "environment.json", str(Path.cwd()))
+    for name in ("trace.json", ".lock"):
+        (folder / name).unlink(missing_ok=True)
 
 
 def write_case(folder, settings):
@@ -149,6 +181,9 @@ def write_case(folder, settings):
     scenario = simdist.Scenario.from_dict({**BASE, **settings})
     losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
     totals = json.loads((folder / "summary.json").read_text())
+    if folder.name in PADDED_RUNS:
+        clean_folder(folder)
+        shutil.copytree(folder, folder.parents[1] / "finished" / folder.name)
     shutil.rmtree(folder)
     record_step = Recorder.step
 
@@ -166,13 +201,7 @@ def write_case(folder, settings):
         run(scenario, folder, False)
     (folder / "losses.json").write_text(json.dumps(losses) + "\n")
     (folder / "totals.json").write_text(json.dumps({key: totals[key] for key in TOTALS}) + "\n")
-    summary = folder / "summary.json"
-    summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
-    for path in (*folder.rglob("*.json"), folder / "scenario.yaml"):
-        path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:").replace(f"{Path.cwd()}/", "./"))
-    anonymize(folder / "environment.json", str(Path.cwd()))
-    for name in ("trace.json", ".lock"):
-        (folder / name).unlink(missing_ok=True)
+    clean_folder(folder)
 
 
 def main(fixtures, *names):

@@ -20,7 +20,7 @@ from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
 
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
-LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae")
+LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -90,7 +90,7 @@ def test_resume_on_another_mesh(case, changes, tmp_path):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae"])
+@pytest.mark.parametrize("release", LATER_RELEASES[1:])
 def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, monkeypatch):
     run = copy_run(f"{release}/zero1-recipe", tmp_path)
     shutil.copytree(FIXTURES / "corpus", tmp_path / "tests/compat/fixtures/corpus")

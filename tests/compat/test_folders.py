@@ -31,16 +31,17 @@ from tests.compat.make_folders import (
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5, "916efbae": 6}
-FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5}
+REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5, "916efbae": 6, "d2bd25c4": 7}
+FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5, "d2bd25c4": 5}
 #: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
 CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for release in REVISIONS}
 CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 3]}
 CORRECTED_DEFAULTS["916efbae"] = {}
+CORRECTED_DEFAULTS["d2bd25c4"] = {}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 #: Other tests open these kinds for every release, so CI reports on them for fewer.
 REPORTED_FOR = dict.fromkeys(SCHEDULE_RUNS, ("57853e25",))
-REPORTED_FOR |= {"study": ("2592e72", "916efbae"), "sweep": ("b096ffa", "02774dd4", "916efbae"), "ranks": ("916efbae",)}
+REPORTED_FOR |= {"study": ("2592e72", "d2bd25c4"), "sweep": ("b096ffa", "02774dd4", "d2bd25c4"), "ranks": ("d2bd25c4",)}
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
@@ -53,6 +54,7 @@ since_third_release = pytest.mark.parametrize("release", RELEASES[2:])
 since_fourth_release = pytest.mark.parametrize("release", RELEASES[3:])
 since_fifth_release = pytest.mark.parametrize("release", RELEASES[4:])
 since_sixth_release = pytest.mark.parametrize("release", RELEASES[5:])
+since_seventh_release = pytest.mark.parametrize("release", RELEASES[6:])
 
 
 @pytest.fixture
@@ -97,7 +99,8 @@ def test_load_retime_and_report(cli, release, kind):
         assert infer_format(run.record.environment) == FORMATS[release]
         assert infer_revision(run.record.environment) == REVISIONS[release]
         if kind != "events":  # an asynchronous run's losses depend on its network
-            [slower] = run.retime(bandwidth="1Mbit/s")
+            # A trace replaces the bandwidth of its links.
+            [slower] = run.retime(latency="100ms") if kind == "traced" else run.retime(bandwidth="1Mbit/s")
             assert slower.summary["simulated_seconds"] > run.summary["simulated_seconds"]
             assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
     assert Path(cli(f"report {kind}")["report"]).is_file()
@@ -137,6 +140,14 @@ def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
     cli("retime dataflow --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
     assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path("dataflow"))
     assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path("dataflow/retimed/bandwidth=10Mbit-s"))
+
+
+@pytest.mark.sample(1)
+@since_seventh_release
+@pytest.mark.parametrize("kind", ["connections", "traced"])
+def test_retiming_repeats_the_stored_times_of_parallel_connections_and_traced_links(cli, kind):
+    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
+    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
 
 
 @pytest.mark.slow
@@ -179,7 +190,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|916efbae)"])
+@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|d2bd25c4)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
@@ -201,7 +212,7 @@ def test_new_key_with_another_value_is_a_difference(cli, call, release):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "916efbae"])
+@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "d2bd25c4"])
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_warns_if_losses_change(cli, release, source):
     shutil.copy("run/scenario.yaml", "copy.yaml")
@@ -216,7 +227,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
 
 @pytest.mark.slow
 @each_release
-@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "916efbae"])
+@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "d2bd25c4"])
 @pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
 def test_repeat_and_extend_sweep(cli, release, source):
     before = snapshot("sweep", "seed=*/*")
@@ -224,7 +235,8 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    software = "fused" if source == "sweep" else "unknown"  # a stored sweep keeps the former name of the default
+    # A stored sweep keeps the former name of the default.
+    software = "fused" if source == "sweep" and release in RELEASES[:6] else "unknown"
     assert simdist.load("sweep/seed=2").scenario.compute.software == (software if release in RELEASES[4:] else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
@@ -355,6 +367,7 @@ def rename_methods():
         ("02774dd4", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("f1ff3b83", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("916efbae", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("d2bd25c4", ["Orth-Dion", "Orth-Dion (momentum)"]),
     ],
 )
 def test_repeat_and_extend_study(cli, labels):

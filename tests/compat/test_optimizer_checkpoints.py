@@ -12,7 +12,7 @@ from tests.optim.torchrun import run_torchrun
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae"])
+@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae", "d2bd25c4"])
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_path):
     script = locate_fixtures(release) / "optimizer_checkpoints.py"
@@ -24,3 +24,14 @@ def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_pat
         for form in forms:
             # The model is in float64, so processors agree well within this tolerance.
             assert resumed[form] == pytest.approx(expected[form], abs=1e-7), (name, form)
+
+
+@pytest.mark.parametrize("release", ["d2bd25c4"])
+def test_muloco_continues_from_the_middle_of_a_round_to_the_released_results(release, tmp_path):
+    script = locate_fixtures(release) / "muloco_checkpoints.py"
+    folder = shutil.copytree(script.with_suffix(""), tmp_path / "checkpoints")
+    run_torchrun(2, str(script), "resume", folder)
+    expected = json.loads((folder / "expected.json").read_text())
+    resumed = json.loads((folder / "resumed.json").read_text())
+    for form in load_file(script).FORMS:
+        assert resumed[form] == pytest.approx(expected, abs=1e-7), form

@@ -1,4 +1,4 @@
-"""A Ray run with ``overlap.policy: dataflow`` resumes from the files that its actors wrote in release 0.5.0."""
+"""A Ray run with ``overlap.policy: dataflow`` resumes from its actors' files of each release since 0.5.0."""
 
 import pytest
 
@@ -7,10 +7,12 @@ from tests.compat.test_checkpoints import copy_run, read_files, read_json
 
 CHECKPOINT = "checkpoints/step-00000005"
 
+pytestmark = pytest.mark.parametrize("release", ["916efbae", "d2bd25c4"])
+
 
 @pytest.fixture
-def folder(tmp_path):
-    return copy_run("916efbae/ray-dataflow", tmp_path)
+def folder(release, tmp_path):
+    return copy_run(f"{release}/ray-dataflow", tmp_path)
 
 
 def test_actors_have_their_own_files_and_share_the_large_tensors(folder):
@@ -38,6 +40,7 @@ def assert_resumes_to_the_uninterrupted_results(folder, settings):
         assert summary["hidden_comm_seconds_per_step"] > 0
 
 
+@pytest.mark.sample(1)
 def test_resume_in_one_process(folder):
     assert_resumes_to_the_uninterrupted_results(folder, {"engine": {"name": "inline"}})
 
