@@ -1,0 +1,98 @@
+"""Orth-Dion runs of release 0.6.0 with fewer same-shaped matrices than shards open and resume.
+
+That release counted the bytes of the zero matrices that pad a stack. Stored steps must keep those bytes, but the steps
+after a resume need only give the same losses and parameters.
+"""
+
+import json
+import shutil
+
+import pandas
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import simdist
+from tests.compat.archives import locate_fixtures
+from tests.compat.make_interrupted import BASE, PADDED_RUNS
+from tests.compat.test_checkpoints import copy_run, read_files, read_json
+from tests.runs import resumed_runs
+
+call = resumed_runs.call
+RELEASE = "d2bd25c4"
+FINISHED = locate_fixtures(RELEASE) / "finished"
+MODEL_FILE = "model/model.safetensors"
+
+
+def select_bytes(ledger, last_step):
+    return ledger[ledger.step <= last_step].filter(regex="^(step|purpose|tensor|axis)$|bytes").reset_index(drop=True)
+
+
+def assert_resumes_to_the_uninterrupted_results(name, parent, settings):
+    folder = copy_run(f"{RELEASE}/{name}", parent)
+    [checkpoint] = folder.glob("checkpoints/step-*")
+    files = read_files(checkpoint)
+    steps = pandas.read_parquet(folder / "steps.parquet")
+    ledger = select_bytes(pandas.read_parquet(folder / "ledger.parquet"), len(steps))
+    assert 0 < len(steps) < len(read_json(folder / "losses.json"))
+
+    run = simdist.resume(folder, settings=settings, progress=False)
+    assert read_files(checkpoint) == files
+    # Steps that were trained again would have new wall times.
+    kept = steps.filter(regex="bytes|loss|wall_seconds")
+    pandas.testing.assert_frame_equal(run.steps[kept.columns][: len(steps)], kept, check_exact=True)
+    [retimed] = run.retime(bandwidth="1Mbit/s")
+    for one in (run, retimed):
+        pandas.testing.assert_frame_equal(select_bytes(one.ledger, len(steps))[ledger.columns], ledger)
+
+    # The runs are in float64, and a lost residual changes their results only slightly.
+    assert list(run.steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)
+    expected = load_file(FINISHED / name / MODEL_FILE)
+    for parameters in (run.parameters, simdist.load(folder).parameters, load_file(folder / MODEL_FILE)):
+        torch.testing.assert_close(dict(parameters), expected, rtol=0, atol=1e-9)
+    return run
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", PADDED_RUNS)
+def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tmp_path):
+    assert_resumes_to_the_uninterrupted_results(name, tmp_path, {"engine": {"name": "inline"}})
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_actors")
+def test_resume_on_one_actor_per_worker(tmp_path):
+    run = assert_resumes_to_the_uninterrupted_results("padded-ray", tmp_path, {})
+    assert run.summary["engine"] == "ray"
+
+
+def test_each_actor_stored_one_worker_and_its_shard_of_the_table(tmp_path):
+    folder = copy_run(f"{RELEASE}/padded-ray", tmp_path)
+    manifest = read_json(folder / "checkpoints/step-00000005/manifest.json")
+    assert manifest["workers"] == [[0, 1], [1, 2], [2, 3], [3, 4]]
+    first, second, third, fourth = ({name for _, name in parts} for parts in manifest["parts"])
+    assert first.isdisjoint(second)
+    assert third == fourth != set()
+    assert simdist.load(folder).parameters["table.weight"].count_nonzero() > 0
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("name", PADDED_RUNS)
+def test_finished_run_keeps_its_model_and_its_bytes(name, tmp_path):
+    folder = shutil.copytree(FINISHED / name, tmp_path / name)
+    run = simdist.load(folder)
+    torch.testing.assert_close(dict(run.parameters), load_file(FINISHED / name / MODEL_FILE), rtol=0, atol=0)
+    [retimed] = run.retime(bandwidth="1Mbit/s")
+    assert retimed.summary["sent_bytes_total"] == read_json(FINISHED / name / "summary.json")["sent_bytes_total"]
+
+
+@pytest.mark.slow
+def test_run_with_resume_continues_a_stored_job(tmp_path, call):
+    folder = copy_run(f"{RELEASE}/padded-hsdp", tmp_path)
+    stored = list(simdist.load(folder).steps.wall_seconds)
+    (tmp_path / "job.yaml").write_text(json.dumps(BASE | PADDED_RUNS["padded-hsdp"]))
+    status, _, errors = call("run", "job.yaml", "--quiet", "--resume", f"--out={folder}")
+    assert status == 0, errors
+    steps = simdist.load(folder).steps
+    assert list(steps.wall_seconds)[: len(stored)] == stored
+    assert list(steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)
