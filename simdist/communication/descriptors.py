@@ -52,14 +52,15 @@ class CollectiveOp:
     """A collective that runs on every process group of a mesh axis.
 
     Attributes:
-        op: ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` or ``broadcast``.
+        op: ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` or ``broadcast``, or a collective with
+            owners (:mod:`simdist.communication.algorithms.owners`).
         axis: a mesh axis, such as ``replicas`` or ``shards``, or a subgroup.
         purpose: ``param_gather``, ``grad_reduce``, ``optimizer``, ``outer_sync``, ...
         tensor: human-readable name of the data.
         codec: name of the codec that encoded the payload.
         payload_bytes: encoded size of the full buffer: the gathered output of an all-gather, the input of a reduction
             or broadcast, or the local buffer of an all-to-all.
-        root: source rank of a broadcast.
+        root: source rank of a broadcast, or the last owner.
         encode: per-rank computation that produces the payload, if any.
         decode: per-rank computation that recovers the result, if any.
         gradients: the gradients of the FSDP unit ``tensor``, which share the payload in proportion to their element
@@ -70,6 +71,7 @@ class CollectiveOp:
         scope: the parameters that it works on, or None if it may depend on all earlier operations.
         by_group: if the process groups of a synchronous step send different sizes, the collective of each, in the order
             of their first workers. The other fields then describe the largest.
+        padding: the share of the payload that is all-zero matrices.
     """
 
     op: str
@@ -86,6 +88,7 @@ class CollectiveOp:
     then: CollectiveOp | None = None
     scope: Scope | None = None
     by_group: tuple[CollectiveOp, ...] = ()
+    padding: float = 0.0
 
     def select_group(self, index: int) -> CollectiveOp:
         """Return this collective's record for the ``index``-th process group of its mesh axis, as sizes may differ."""

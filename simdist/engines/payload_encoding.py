@@ -8,7 +8,7 @@ rank. So the noise is the same however workers are executed, in a step's repeate
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -21,6 +21,7 @@ from simdist.engines.codec_costs import PayloadSize, coding_op, phase_costs
 from simdist.engines.collective_ops import chunk_length
 from simdist.program.random import UniformStream
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter, takes_one_hop
+from simdist.program.transfer_labels import Owners
 
 COLLECTIVE_NAMES: dict[type, str] = {
     Reduce: "all_reduce",
@@ -268,7 +269,7 @@ class RequestCodec:
         codec_label = label.encoding or self.codec.label
         # Overlap scheduling can split a reduction into buckets of gradients only if it is a single collective.
         gradients = request.gradients if isinstance(request, Reduce) and len(phases) == 1 else ()
-        return tuple(
+        ops = (
             CollectiveOp(
                 phase,
                 request.axis.name,
@@ -282,9 +283,23 @@ class RequestCodec:
                 gradients,
                 sent.dtype.itemsize if gradients else 0,
                 scope=label.scope,
+                padding=label.padding,
             )
             for phase, (encode, decode) in zip(phases, phase_costs(self.codec, request, sent, self.passes), strict=True)
         )
+        return tuple(_restrict_to_owners(op, label.owners, request.axis.size) for op in ops)
+
+
+def _restrict_to_owners(op: CollectiveOp, owners: Owners | None, members: int) -> CollectiveOp:
+    """Return the collective ``op`` without the chunks of the ranks that are not ``owners``, with an owner's costs."""
+    if owners is None or (name := owners.find_op(op.op)) is None:
+        return op
+    # An owner decodes only the owners' chunks if they send, and encodes only those if they receive.
+    side = "decode" if owners.send else "encode"
+    if (cost := getattr(op, side)) is not None:
+        sizes = {key: getattr(cost, key) * owners.ranks // members for key in ("flops", "memory_bytes", "numbers")}
+        op = replace(op, **{side: replace(cost, **sizes)})
+    return replace(op, op=name, payload_bytes=op.payload_bytes // members * owners.ranks, root=owners.ranks - 1)
 
 
 def encode_messages(codec: Codec, x: Tensor, lead: int, noise: Noise) -> Payload:

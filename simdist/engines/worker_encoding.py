@@ -71,8 +71,11 @@ def combine_messages(coder: RequestCodec, payload: Payload, shape: torch.Size, s
     """Decode one message of the given ``shape`` from each rank, and concatenate or reduce them."""
     request = coder.request
     dtype = request.tensor.dtype
+    owners = request.label.owners
     values = [
-        coder.decode(message, shape, dtype, GroupRanks([source]), slice_of)
+        payload[0].new_zeros(shape, dtype=dtype)  # the message is padding, which a real process group does not deliver
+        if owners and (source if owners.send else slice_of or 0) >= owners.ranks
+        else coder.decode(message, shape, dtype, GroupRanks([source]), slice_of)
         for source, message in enumerate(zip(*payload, strict=True))
     ]
     if isinstance(request, (AllGather, AllToAll)):

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from simdist.engines.payload_encoding import COLLECTIVE_NAMES
 from simdist.errors import ProgramError
 from simdist.program.requests import (
     AllGather,
@@ -24,6 +25,7 @@ from simdist.program.requests import (
     Wave,
     takes_one_hop,
 )
+from simdist.program.transfer_labels import Owners
 
 T = TypeVar("T")
 
@@ -137,7 +139,7 @@ class _Message(NamedTuple):
     @property
     def fusion_key(self) -> Hashable | None:
         """A key that is equal for collectives that can be merged into a single call; None if this one cannot be."""
-        if self.is_gathered:
+        if self.is_gathered and not self.owners:
             return self.request.axis.name, self.sent.device
         return (self.request.axis.name, self.sent.device, self.sent.dtype) if isinstance(self.request, Reduce) else None
 
@@ -146,7 +148,14 @@ class _Message(NamedTuple):
         """The bytes that a rank sends with a ring algorithm, averaged over the ranks."""
         size = self.request.axis.size
         copies = size if self.is_gathered else 2 if isinstance(self.request, Reduce) else 1
-        return self.sent.nbytes * copies * (size - 1) / size
+        owners = self.owners.ranks if self.owners else size
+        return self.sent.nbytes * copies * (size - 1) / size * owners / size
+
+    @property
+    def owners(self) -> Owners | None:
+        """The ranks that have a chunk of this collective, if not all do."""
+        owners = self.request.label.owners
+        return owners if owners and owners.find_op(COLLECTIVE_NAMES[type(self.request)]) else None
 
     def finish(self, received: Tensor) -> Tensor:
         """Convert the output buffer ``received`` to the result that ``self.request`` asks for, in the input dtype."""
@@ -183,10 +192,11 @@ def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], l
         # Gathered tensors travel as bytes, so that their dtypes may differ.
         parts = [x.contiguous().view(-1).view(torch.uint8 if first.is_gathered else x.dtype) for x in parts]
         payload = torch.cat(parts)
-    work, received = _start_collective(first._replace(sent=payload), groups[first.request.axis.name])
+    works, received = _start_collective(first._replace(sent=payload), groups[first.request.axis.name])
 
     def wait() -> list[Tensor]:
-        work.wait()
+        for work in works:
+            work.wait()
         if len(parts) == 1:
             return [received]
         # Copy the parts, so that each is aligned for its dtype and has its own storage.
@@ -199,26 +209,54 @@ def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], l
     return wait
 
 
-def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[Any, Tensor]:
-    """Start the async collective that ``message`` describes on ``group``; return its work handle and output tensor."""
+def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[list[Any], Tensor]:
+    """Start the async collective that ``message`` describes on ``group``; return its work handles and output tensor."""
     request, x = message
     size = request.axis.size
+    options: dict[str, Any] = {"group": group, "async_op": True}
     if isinstance(request, Reduce | Broadcast) and not message.is_gathered:
         # all_reduce and broadcast work in place, and the program may still use its tensor.
         out = x.clone(memory_format=torch.contiguous_format)
         if isinstance(request, Reduce):
-            return dist.all_reduce(out, group=group, async_op=True), out
-        return dist.broadcast(out, dist.get_global_rank(group, request.root), group=group, async_op=True), out
+            return [dist.all_reduce(out, **options)], out
+        return [dist.broadcast(out, dist.get_global_rank(group, request.root), **options)], out
+    if isinstance(request, ReduceScatter | AllToAll):
+        dim = request.dim if isinstance(request, ReduceScatter) else request.split_dim
+        x = x.unflatten(dim, (size, x.shape[dim] // size)).movedim(dim - 1, 0)
+    if message.owners:
+        return _start_with_owners(request, x, message.owners, group)
+    x = x.contiguous()
     # torch 2.13 renames the collectives on flat tensors, and warns about the old names.
-    if not isinstance(request, ReduceScatter | AllToAll):
+    if message.is_gathered:
         gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
         out = x.new_empty((size, *x.shape))
-        return gather(out.view(-1), x.contiguous().view(-1), group=group, async_op=True), out
-    dim = request.dim if isinstance(request, ReduceScatter) else request.split_dim
-    chunks = x.unflatten(dim, (size, x.shape[dim] // size)).movedim(dim - 1, 0).contiguous()
+        return [gather(out.view(-1), x.view(-1), **options)], out
     if isinstance(request, ReduceScatter):
         scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-        out = x.new_empty(chunks.shape[1:])
-        return scatter(out.view(-1), chunks.view(-1), group=group, async_op=True), out
-    out = x.new_empty(chunks.shape)
-    return dist.all_to_all_single(out, chunks, group=group, async_op=True), out
+        out = x.new_empty(x.shape[1:])
+        return [scatter(out.view(-1), x.view(-1), **options)], out
+    out = x.new_empty(x.shape)
+    return [dist.all_to_all_single(out, x, **options)], out
+
+
+def _start_with_owners(
+    request: Collective, x: Tensor, owners: Owners, group: dist.ProcessGroup
+) -> tuple[list[Any], Tensor]:
+    """Start a collective that transfers only the chunks of ``owners``. The other chunks of its output are zero."""
+    size = request.axis.size
+    rank = dist.get_rank(group)
+    roots = [dist.get_global_rank(group, index) for index in range(owners.ranks)]
+    if isinstance(request, ReduceScatter):
+        sums = x[: owners.ranks].clone(memory_format=torch.contiguous_format)
+        works = [dist.reduce(part, root, group=group, async_op=True) for part, root in zip(sums, roots, strict=True)]
+        return works, sums[rank] if rank < owners.ranks else x.new_zeros(x.shape[1:])
+    if isinstance(request, AllGather):
+        out = x.new_zeros((size, *x.shape))
+        out[: owners.ranks] = x
+        return [dist.broadcast(out[index], root, group, async_op=True) for index, root in enumerate(roots)], out
+    with_owners = [int(index < owners.ranks) for index in range(size)]
+    with_all = [with_owners[rank]] * size
+    sent, received = (with_all, with_owners) if owners.send else (with_owners, with_all)
+    out = x.new_zeros(x.shape)
+    chunks = x[: sum(sent)].contiguous()
+    return [dist.all_to_all_single(out[: sum(received)], chunks, received, sent, group, async_op=True)], out

@@ -26,7 +26,7 @@ from simdist.optimizers.low_rank.mode_persistence import COSINE_EPS, ModeHistory
 from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.rank_controller import active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
-from simdist.optimizers.real_matrices import average_matrices
+from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
 from simdist.optimizers.spectral import Scale
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
@@ -172,17 +172,17 @@ class AdaDionV3(AdaptiveRankOptimizer):
         self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, active: Tensor
     ) -> ModeHistory:
         """Return the gradient's direction along each column of the left factor, and how stable it is over steps."""
-        cost = matmul_cost(stack.rows, seen.u.shape[-1], stack.shape[1], stack.count)
+        cost = matmul_cost(stack.rows, seen.u.shape[-1], stack.shape[1], count_charged_matrices(stack, worker))
         await record_compute(worker, "modes", self.multiplies_in(seen.gradient), cost)
         q = seen.gradient @ seen.u
         if self.syncs_replicas(stack.shape, stack.mesh):
-            q = await average_matrices(stack, q, worker, "modes")
+            q = await StackAxis.over_replicas(stack, worker).mean(q, "modes")
         before, persistence = state.direction, state.persistence
         if self.align_modes:
             match = match_modes(state.left, seen.u, active & state.known.unsqueeze(-1))
             before, persistence = match.align_columns(before), persistence.gather(-1, match.source)
         sums = torch.stack([(q * before).double().sum(dim=-2), q.double().square().sum(dim=-2)], dim=-2)
-        sums = await worker.mesh.shards.sum(to_statistic_dtype(sums, like=q), part="modes", wire="statistics")
+        sums = await StackAxis.over_shards(stack, worker).sum(to_statistic_dtype(sums, like=q), "modes", "statistics")
         products, squares = sums.double().unbind(-2)
         lengths = squares.sqrt().clamp(min=COSINE_EPS)
         averaged = self.persistence_decay * persistence + (1.0 - self.persistence_decay) * products / lengths
@@ -191,7 +191,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
         return ModeHistory(q / lengths.unsqueeze(-2).to(q.dtype), persistence, left, state.rank > 0)
 
     async def _clip_buffer(self, limit: float, stack: Stack, worker: Worker, grad: Tensor, buffer: Tensor) -> Tensor:
-        await record_compute(worker, "limit", buffer.dtype, norms_cost(stack))
+        await record_compute(worker, "limit", buffer.dtype, norms_cost(stack, worker))
         parts = (buffer, grad.expand_as(buffer))
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=buffer), "limit")

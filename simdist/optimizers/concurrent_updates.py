@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
 from simdist.optimizers.param_groups import Assignment
-from simdist.optimizers.real_matrices import count_sent_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Worker, together
 from simdist.program.concurrency import together_in_exchanges
 
@@ -30,6 +30,6 @@ async def update_together(
 
 def _leaves_out_padding(assignment: Assignment, worker: Worker) -> bool:
     stack = assignment.stack
-    if stack.mesh.replicas == 1 or count_sent_matrices(stack, worker) == stack.count:
+    if stack.mesh.replicas == 1 or StackAxis.over_replicas(stack, worker).sent == stack.count:
         return False
     return stack.mesh.shards == 1 or assignment.rule.syncs_replicas(stack.shape, stack.mesh)

@@ -99,9 +99,9 @@ async def apply_update(
     new_state = None
     if a._slices is not None and a._slices.form == "owners":
         tensor = a.placement.make_tensor_axis(worker)
-        await a._slices.exchange(tensor, x, "momentum")
+        await a._slices.exchange(tensor, x, worker)
         new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
-        await a._slices.exchange(tensor, x, "update")
+        await a._slices.exchange(tensor, x, worker, back=True)
     elif donation is not None:
         # Mark the state as overwritten beforehand, in case the update is interrupted.
         used = donation.used

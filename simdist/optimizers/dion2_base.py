@@ -135,7 +135,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
         # Padding rows are zero and come last, so they are selected only to fill up k and are sent as zeros.
         indices = _find_largest_rows(momentum, k)
         rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
-        whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, part="momentum")
+        whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, stack=stack)
         result = await self._orthogonalize(whole, worker)
         local = await scatter_results(self.form, result, worker, rows=k, part="update", stack=stack)
         orthogonal = torch.zeros_like(momentum).scatter(-2, rows, local)
@@ -144,7 +144,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
 
     async def _select_global(self, stack: Stack, momentum: Tensor, worker: Worker) -> tuple[Tensor, Tensor]:
         """Assemble the full matrices, then select and orthogonalize their largest rows (``global`` scope)."""
-        whole = await assemble_matrices(self.form, momentum, worker, rows=stack.shape[0], part="momentum")
+        whole = await assemble_matrices(self.form, momentum, worker, rows=stack.shape[0], stack=stack)
         indices = _find_largest_rows(whole, self.slices(stack.shape[0]))
         rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
         result = await self._orthogonalize(whole.gather(-2, rows), worker)

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.dion2_base import SubmatrixOptimizer
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
 from simdist.program import Worker
 
@@ -79,7 +80,7 @@ class Dion3(SubmatrixOptimizer):
         normalized, row_squares = normalize_rows(orthogonal, state.row_squares, self.beta2)
         m, n = stack.shape
         before, after = await frobenius_norms(
-            [orthogonal, normalized], self.rescale == "exact", worker, [min(m, n), m * n]
+            [orthogonal, normalized], self.rescale == "exact", StackAxis.over_shards(stack, worker), [min(m, n), m * n]
         )
         direction = normalized * (before / after.clamp(min=EPS))
         return direction, state._replace(row_squares=torch.where(chosen, row_squares, state.row_squares))

@@ -44,13 +44,12 @@ from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.errors import InputError
 from simdist.exchange import Channel, as_it_is, average, common_noise, exact_mean, gathered, over_replicas
 from simdist.linalg.costs import Cost
-from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.base import MeshShape, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.ef21_muon_low_rank import all_gather_low_rank, low_rank_cost, sample_basis, stack_matrices
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.padding import non_padding_mask
-from simdist.optimizers.real_matrices import count_sent_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker, together
 from simdist.program.replica_drift import measure_drift
@@ -182,9 +181,8 @@ class EF21Muon(MuonBase):
         momentum, _ = self.accumulate(state.momentum, grad)
         state = state._replace(momentum=momentum, step=state.step + 1)
         if self.start == "dense" and int(state.step) == 1:
-            axis = as_it_is(worker.mesh.replicas, momentum.dtype)
-            sent = momentum.narrow(-3, 0, count_sent_matrices(stack, worker))
-            estimate = pad_batch(await axis.mean(sent, part="start", wire="packed"), -3, stack.count)
+            axis = StackAxis(as_it_is(worker.mesh.replicas, momentum.dtype), len(stack.names), stack.count, worker)
+            estimate = await axis.mean(momentum, "start", "packed")
             state = state._replace(own=momentum, estimate=estimate)
         else:
             mean, own, basis = await self._exchange_differences(stack, momentum - state.own, state, worker)

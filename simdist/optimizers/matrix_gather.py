@@ -4,8 +4,9 @@ An optimizer calls :func:`assemble_matrices`, runs its kernel on the matrices th
 :func:`scatter_results`. For a stack of c matrices of shape m x n, F shards, R replicas and rows = ceil(m / F), the
 forms are:
 
-- ``owner``: each rank of the shard group processes c / F full matrices. One all-to-all sends the rows to their owners
-  and another returns the results: ``2 (F-1)/F * c rows n`` elements per worker, or ``2 (F-1)/F^2 * m n`` per matrix.
+- ``owner``: each rank of the shard group processes up to ceil(c / F) full matrices. One all-to-all sends the rows to
+  their owners and another returns the results: ``2 (F-1)/F * c rows n`` elements per worker on average, or
+  ``2 (F-1)/F^2 * m n`` per matrix. If F does not divide c, the busiest owner determines the time.
   Without sharding (DDP), every replica already has all rows, so the replicas split the matrices and all-gather only the
   results: ``(R-1)/R * m n`` per matrix.
 - ``gather``: every worker all-gathers the rows over its shard group, ``(F-1)/F * m n`` per matrix, and computes
@@ -24,7 +25,7 @@ from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.optimizers.base import MeshShape, Stack
-from simdist.optimizers.real_matrices import count_sent_matrices, gather_from_replicas
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import Wire
 
@@ -66,7 +67,13 @@ def select_owned(form: Form, value: Tensor, worker: Worker) -> Tensor:
 
 
 async def assemble_matrices(
-    form: Form, x: Tensor, worker: Worker, *, rows: int | None = None, part: str = "momentum"
+    form: Form,
+    x: Tensor,
+    worker: Worker,
+    *,
+    rows: int | None = None,
+    part: str = "momentum",
+    stack: Stack | None = None,
 ) -> Tensor:
     """Assemble the full matrices that this worker processes from row shards ``[..., matrices, rows, cols]``.
 
@@ -79,10 +86,11 @@ async def assemble_matrices(
         rows: unsharded row count, to strip the trailing padding rows so that kernels see the same matrix on every mesh.
             None keeps all rows, in shard order.
         part: label of this payload in the ledger of bytes sent.
+        stack: the stack of the matrices, so that its padding need not be sent.
     """
     shards = worker.mesh.shards
     if form == "owner" and shards.size > 1:
-        x = await shards.all_to_all(x, split_dim=-3, concat_dim=-2, part=part)
+        x = await _connect_owners(stack, x.shape[-3], worker).send_to_owners(x, part)
     elif form == "owner":
         x = worker.mesh.replicas.share(x, dim=-3)
     else:
@@ -109,15 +117,16 @@ async def scatter_results(
         rows: rows per shard (:attr:`Stack.rows`). Padding rows are returned as zeros.
         part: label of this payload in the ledger of bytes sent.
         wire: payload kind, which selects the codec; None uses the worker's label (``factors`` for optimizers).
-        stack: the stack of the matrices, so that its padding need not be sent between replicas.
+        stack: the stack of the matrices, so that its padding need not be sent.
     """
     shards = worker.mesh.shards
     whole = pad(whole, (0, 0, 0, shards.size * rows - whole.shape[-2]))
-    if form == "owner" and shards.size > 1:
-        local: Tensor = await shards.all_to_all(whole, split_dim=-2, concat_dim=-3, part=part, wire=wire)
-    elif form == "owner":
-        count = whole.shape[-3] * worker.mesh.replicas.size if stack is None else count_sent_matrices(stack, worker)
-        local = await gather_from_replicas(whole, count, worker, part, wire)
-    else:
-        local = shards.share(whole, dim=-2)
-    return local
+    if form != "owner":
+        local: Tensor = shards.share(whole, dim=-2)
+        return local
+    owners = _connect_owners(stack, whole.shape[-3] * get_owner_axis(worker).size, worker)
+    return await (owners.return_from_owners if shards.size > 1 else owners.gather_from_owners)(whole, part, wire)
+
+
+def _connect_owners(stack: Stack | None, count: int, worker: Worker) -> StackAxis:
+    return StackAxis(get_owner_axis(worker), len(stack.names) if stack else count, count, worker)

@@ -98,7 +98,7 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
     async def whole_update(self, stack: Stack, direction: Tensor, worker: Worker) -> Tensor:
         """Orthogonalize the full (unsharded) matrices and return this worker's rows of the result."""
         # Strip the padding rows so that every mesh iterates on the same matrix in the same orientation.
-        whole = await assemble_matrices(self.form, direction, worker, rows=stack.shape[0])
+        whole = await assemble_matrices(self.form, direction, worker, rows=stack.shape[0], stack=stack)
         return await scatter_results(
             self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows, stack=stack
         )
@@ -171,7 +171,7 @@ class Muon(MuonBase):
         m, n = stack.shape
         step = lr * update_scale(self.scale, m, n, min(m, n))
         if self.returns == "params":
-            directions = await assemble_matrices(self.form, direction, worker, rows=m)
+            directions = await assemble_matrices(self.form, direction, worker, rows=m, stack=stack)
             owned = select_owned(self.form, x, worker)
             new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(directions, worker)
             new = await scatter_results(

@@ -24,6 +24,7 @@ from torch import Tensor
 from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.muon import MuonBase
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
 from simdist.optimizers.spectral import update_scale
 from simdist.optimizers.tensor_slices import TensorForm
@@ -101,8 +102,9 @@ class NorMuon(MuonBase):
     async def _factor(self, stack: Stack, o: Tensor, normalized: Tensor, worker: Worker) -> Tensor:
         """Return the factor ``[..., matrices, 1, 1]`` that rescales the row-normalized update to its target norm."""
         m, n = stack.shape
+        shards = StackAxis.over_shards(stack, worker)
         if self.variant == "paper":
-            (norm,) = await frobenius_norms([normalized], exact=True, worker=worker, expected=[m * n])
+            (norm,) = await frobenius_norms([normalized], exact=True, shards=shards, expected=[m * n])
             return math.sqrt(min(stack.shape)) / norm.clamp(min=EPS)
-        norm, target = await frobenius_norms([normalized, o], self.rescale == "exact", worker, [m * n, min(m, n)])
+        norm, target = await frobenius_norms([normalized, o], self.rescale == "exact", shards, [m * n, min(m, n)])
         return target / norm.clamp(min=EPS)

@@ -131,7 +131,7 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
         direction = new + self.mu * momentum if self.nesterov else momentum
         k = rank_from_fraction(self.rank_schedule.at(int(state.step)), m, n)
 
-        whole = await assemble_matrices(self.form, direction, worker, rows=m)
+        whole = await assemble_matrices(self.form, direction, worker, rows=m, stack=stack)
         pairs, basis = await self._leading_pairs(stack, whole, k, state, worker)
         update = await scatter_results(self.form, pairs, worker, rows=stack.rows, stack=stack)
         step = lr * update_scale(self.scale, m, n, k)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from simdist.program import Worker
+from simdist.optimizers.real_matrices import StackAxis
 
 #: Added to norms to avoid division by zero.
 EPS = 1e-8
@@ -28,7 +28,7 @@ def normalize_rows(o: Tensor, row_squares: Tensor, beta2: float) -> tuple[Tensor
 
 
 async def frobenius_norms(
-    parts: list[Tensor], exact: bool, worker: Worker, expected: Sequence[int]
+    parts: list[Tensor], exact: bool, shards: StackAxis, expected: Sequence[int]
 ) -> tuple[Tensor, ...]:
     """Return the Frobenius norm ``[..., 1, 1]`` of each tensor in ``parts``.
 
@@ -43,6 +43,6 @@ async def frobenius_norms(
         # Reduce in float32, or in the run's dtype if that is wider.
         squares = squares.to(torch.promote_types(squares.dtype, torch.float32))
         units = squares.new_tensor([2.0 ** size.bit_length() for size in expected])
-        squares = units * await worker.mesh.shards.sum(squares / units, part="norms", wire="statistics")
+        squares = units * await shards.sum(squares / units, "norms", "statistics")
     norms: tuple[Tensor, ...] = squares.sqrt().to(parts[0].dtype).split(1, dim=-1)
     return norms

@@ -68,7 +68,8 @@ class SWAN(FullMatrixMixin, SpectralOptimizer):
         if self.center and n > 1:
             grad = grad - grad.mean(-1, keepdim=True)
         row_rms = frobenius_norm(grad.unsqueeze(-2)).squeeze(-2) / math.sqrt(n)
-        whole = await assemble_matrices(self.form, grad / (row_rms + self.eps), worker, rows=m, part="gradient")
+        normalized = grad / (row_rms + self.eps)
+        whole = await assemble_matrices(self.form, normalized, worker, rows=m, part="gradient", stack=stack)
         await record_compute(worker, "newton_schulz", x.dtype, _whitening_cost(m, n, self.ns_steps, whole.shape[-3]))
         direction = await scatter_results(self.form, whiten(whole, self.ns_steps), worker, rows=stack.rows, stack=stack)
         return self.decayed(stack, x, lr) - lr * update_scale(self.scale, m, n, min(m, n)) * direction, NoState()

@@ -15,7 +15,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from torch import Tensor
 
-from simdist.program import Axis
+from simdist.optimizers.real_matrices import StackAxis
+from simdist.program import Axis, Worker
 
 TensorForm: TypeAlias = Literal["owners", "factors"]
 
@@ -32,7 +33,11 @@ class TensorSlices(NamedTuple):
     shard_shape: tuple[int, ...]
     parameters: int
 
-    async def exchange(self, axis: Axis, like: Tensor, part: str) -> None:
-        """Send one value of the dtype of ``like`` per element of the slices to their owners, or back."""
-        owned = -(-self.parameters // axis.size) * prod(self.shard_shape)
-        await axis.all_to_all(like.new_empty(axis.size, owned), split_dim=-2, concat_dim=-1, part=part)
+    async def exchange(self, axis: Axis, like: Tensor, worker: Worker, back: bool = False) -> None:
+        """Send one value of the dtype of ``like`` per element of the slices to their owners, or ``back``."""
+        each = -(-self.parameters // axis.size)
+        owners = StackAxis(axis, self.parameters, each * axis.size, worker)
+        if back:
+            await owners.return_from_owners(like.new_empty(each, axis.size, prod(self.shard_shape)), "update")
+        else:
+            await owners.send_to_owners(like.new_empty(each * axis.size, 1, prod(self.shard_shape)), "momentum")

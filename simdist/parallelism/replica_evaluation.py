@@ -154,7 +154,7 @@ class ReplicaEvaluation:
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         """Return the bytes that a worker keeps between steps, by category, such as parameters and optimizer state.
 
-        Zero matrices that pad batches of same-shape parameters, a simulator artifact, are listed as ``stack_padding``.
+        Zero matrices that pad batches of same-shape parameters, ``stack_padding``, count only if they are sent.
         """
         sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
         sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
@@ -166,7 +166,7 @@ class ReplicaEvaluation:
                     # Only tensors with one entry per stacked matrix contain padding.
                     padding = a.stack.padding * size if tensor.ndim and tensor.shape[0] == a.stack.count else 0.0
                     sizes[kind] += size - padding
-                    sizes["stack_padding"] += padding
+                    sizes["stack_padding"] += padding if worker.mesh.workers.label.options.sends_padding else 0.0
         sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state.memories)))
         if state.buffers:
             sizes["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))

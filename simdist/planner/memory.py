@@ -25,6 +25,7 @@ from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
+from simdist.program import MeshShape
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario import Scenario, torch_dtype
 from simdist.schedules import Job
@@ -207,7 +208,7 @@ def estimate_memory(
     chosen = scenario.activation_checkpointing
     ahead = scenario.overlap.gathered_ahead
     reduces_last = scenario.effective_accumulate_sync == "last"
-    update = _peak_optimizer_bytes(ops)
+    update = _peak_optimizer_bytes(ops, scenario.mesh.shape)
     copies_shards = not (scenario.compute.fused_optimizer and job.rule.elementwise)
 
     def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
@@ -287,15 +288,16 @@ def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
     return codec.dtype if isinstance(codec, Cast) else scenario.torch_dtype
 
 
-def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
-    """Return the most bytes that the optimizer sends in one batch of collectives issued together."""
-    return max(
-        (
-            sum(float(op.payload_bytes) for op in wave if isinstance(op, CollectiveOp) and op.purpose == OPTIMIZER)
-            for wave, _ in count_waves(ops)
-        ),
-        default=0.0,
-    )
+def _peak_optimizer_bytes(ops: Sequence[StepOps], mesh: MeshShape) -> float:
+    """Return the most bytes that one worker's optimizer buffers in one batch of collectives issued together."""
+
+    def measure(op: CollectiveOp) -> float:
+        # An owner holds its chunk of every rank's payload.
+        is_uneven = op.op in ("all_to_owners", "owners_to_all")
+        return op.payload_bytes * (mesh.size(op.axis) / (op.root + 1) if is_uneven else 1.0)
+
+    waves = ([op for op in wave if isinstance(op, CollectiveOp)] for wave, _ in count_waves(ops))
+    return max((sum(measure(op) for op in wave if op.purpose == OPTIMIZER) for wave in waves), default=0.0)
 
 
 def summarize_memory(

@@ -74,6 +74,8 @@ class Axis:
             default.method,
             default.options,
             default.scope,
+            default.owners,
+            default.padding,
         )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:

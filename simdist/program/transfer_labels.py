@@ -36,14 +36,35 @@ class ExchangeOptions(NamedTuple):
     Attributes:
         one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
         sends_padding: Whether padding is sent too. An optimizer divides same-shaped weight matrices evenly among ranks,
-            so it pads 6 matrices on 4 ranks with 2 all-zero matrices.
+            so it pads 6 matrices on 4 ranks with 2 all-zero matrices. ``"shards"`` sends it only within a replica.
     """
 
     one_hop: bool = False
-    sends_padding: bool = False
+    sends_padding: bool | Literal["shards"] = False
 
 
 DEFAULT_OPTIONS = ExchangeOptions()
+#: Collectives in which only some ranks, the owners, have a chunk: the even form of each, and whether the owners send.
+OWNER_OPS = {
+    "all_to_owners": ("all_to_all", False),
+    "owners_to_all": ("all_to_all", True),
+    "reduce_to_owners": ("reduce_scatter", False),
+    "gather_from_owners": ("all_gather", True),
+}
+
+
+class Owners(NamedTuple):
+    """The first ``ranks`` ranks of a collective, which alone have chunks to ``send``, or else to receive.
+
+    The tensors have the shapes of the even collective. The other ranks' chunks are padding, which is not transferred.
+    """
+
+    ranks: int
+    send: bool
+
+    def find_op(self, even: str) -> str | None:
+        """Return the name of this form of the collective ``even``, or None if it has no such form."""
+        return next((name for name, op in OWNER_OPS.items() if op == (even, self.send)), None)
 
 
 @dataclass(frozen=True)
@@ -61,6 +82,8 @@ class Label:
         method: Name of the run's optimizer, if it issued the operation; used to look up measured compute times.
         options: How data-parallel replicas exchange the tensor; see :class:`ExchangeOptions`.
         scope: The parameters whose gradients the operation waits for. With None, it waits for all earlier operations.
+        owners: The ranks that have a chunk of the tensor, if not all do.
+        padding: The share of the payload that is all-zero matrices, which ``mesh.send_padding`` asks for.
     """
 
     purpose: str = "optimizer"
@@ -72,6 +95,8 @@ class Label:
     method: str = ""
     options: ExchangeOptions = DEFAULT_OPTIONS
     scope: Scope | None = None
+    owners: Owners | None = None
+    padding: float = 0.0
 
     @property
     def free(self) -> bool:
@@ -89,6 +114,8 @@ def cached_label(
     method: str = "",
     options: ExchangeOptions = DEFAULT_OPTIONS,
     scope: Scope | None = None,
+    owners: Owners | None = None,
+    padding: float = 0.0,
 ) -> Label:
     """Return a :class:`Label` (a transfer's logging and encoding metadata) with these fields, cached for speed."""
-    return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope)
+    return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope, owners, padding)

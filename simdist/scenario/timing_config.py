@@ -60,9 +60,10 @@ class MeshSettings(Settings):
         matrix_batches: how an optimizer such as Muon batches the weight matrices. Null processes all matrices at once
             and fuses their collectives (like Muon, NorMuon and Dion2 in microsoft/dion). With ``owners``, a batch has
             one equally shaped matrix per participating worker, and three batches are in flight (like Dion there).
-        send_padding: whether replicas also exchange padding, as in microsoft/dion. Each stack of equally shaped
-            matrices is padded with all-zero ones to a multiple of the number of workers that compute its updates. Null
-            sends the padding only with ``matrix_batches: owners``.
+        send_padding: whether padding is sent and charged (bytes, compute and planned memory), as in microsoft/dion.
+            Each stack of equally shaped matrices is padded with all-zero ones to a multiple of the number of workers
+            that compute its updates. ``shards`` leaves it out only between replicas. Null is true with
+            ``matrix_batches: owners``, and otherwise false.
         one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
             all-reduce, and waits for the link's latency once instead of twice. No result is sent back, so a quantizer
             rounds only once. With a low-rank optimizer such as Dion and no sharding, both replicas then orthonormalize
@@ -84,7 +85,7 @@ class MeshSettings(Settings):
     reshard_after_forward: bool | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
     matrix_batches: Literal["owners"] | None = None
-    send_padding: bool | None = None
+    send_padding: bool | Literal["shards"] | None = None
     one_hop: bool = False
     shard_dim: Literal["auto"] | None = None
 
@@ -117,8 +118,8 @@ class MeshSettings(Settings):
     def exchange_options(self) -> ExchangeOptions:
         """The pair of flags ``(one_hop, sends_padding)`` that controls how data-parallel replicas exchange tensors.
 
-        With ``one_hop``, two replicas swap whole tensors instead of running an all-reduce. With ``sends_padding``, they
-        also send the all-zero matrices that pad a batch of same-shaped parameters.
+        With ``one_hop``, two replicas swap whole tensors instead of running an all-reduce. With ``sends_padding``,
+        workers also send the all-zero matrices that pad a batch of same-shaped parameters.
         """
         sends_padding = self.matrix_batches == "owners" if self.send_padding is None else self.send_padding
         return ExchangeOptions(self.one_hop, sends_padding)

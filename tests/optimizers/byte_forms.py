@@ -1,7 +1,7 @@
 """Closed forms for the bytes that an optimizer sends per worker and step.
 
 Each form is a function of the full shape (m, n), the number of real matrices in the stack, and the mesh. Padding rows
-count, and so do dummy matrices among shards, but not among replicas. Factors and statistics use four bytes per element.
+count, but dummy matrices do not. Factors and statistics use four bytes per element.
 """
 
 from __future__ import annotations
@@ -27,11 +27,6 @@ def rows(m: int, mesh: MeshShape) -> int:
     return ceil(m / mesh.shards)
 
 
-def dealt(matrices: int, mesh: MeshShape) -> int:
-    """Length of a stack whose matrices are dealt out to owners, dummies included."""
-    return ceil(matrices / mesh.owners) * mesh.owners
-
-
 def nothing(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
     """Elementwise rules, and rules that repeat all work, send nothing beyond the base traffic."""
     return 0.0
@@ -51,7 +46,7 @@ def low_rank(r: int, statistics: Callable[[int], float], side: Callable[[int, in
     """
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-        c, f, w = dealt(matrices, mesh), mesh.shards, mesh.replicas
+        c, f, w = matrices, mesh.shards, mesh.replicas
         compressed = w > 1 and (m + n) * r < m * n
         if f == 1:
             if not compressed:
@@ -61,9 +56,9 @@ def low_rank(r: int, statistics: Callable[[int], float], side: Callable[[int, in
         among_shards = c * 2 * ring(f) * (n * r + statistics(r))
         if not compressed:
             return WIDTH * among_shards
-        if c == matrices:
+        if c % f == 0:
             return WIDTH * (among_shards + c * 2 * ring(w) * (n / f + rows(m, mesh)) * r)
-        # Slices of the real matrices take the place of the reduce-scatter, and an all-to-all brings them to the owners.
+        # Slices of the matrices take the place of the reduce-scatter, and an all-to-all brings them to the owners.
         piece = ceil(n * r / f)
         among_shards += ring(f) * (matrices * f * piece + c * piece - c * n * r)
         return WIDTH * (among_shards + matrices * 2 * ring(w) * (piece + rows(m, mesh) * r))
@@ -77,16 +72,15 @@ def gathered_right_factor(r: int) -> Form:
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
         gathered = ring(mesh.shards) * mesh.shards * rows(m, mesh) * r
-        return plain(m, n, matrices, mesh) + WIDTH * dealt(matrices, mesh) * gathered
+        return plain(m, n, matrices, mesh) + WIDTH * matrices * gathered
 
     return form
 
 
 def muon_owner(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
     """Muon: two all-to-alls of the owners' form over shards, or an all-gather of results under DDP."""
-    c = dealt(matrices, mesh)
     if mesh.shards > 1:
-        return WIDTH * 2 * ring(mesh.shards) * c * rows(m, mesh) * n
+        return WIDTH * 2 * ring(mesh.shards) * matrices * rows(m, mesh) * n
     return WIDTH * ring(mesh.replicas) * matrices * m * n
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from simdist.optimizers import MeshShape
-from tests.optimizers.byte_forms import WIDTH, Form, columns, dealt, low_rank, ring, rows
+from tests.optimizers.byte_forms import WIDTH, Form, columns, low_rank, ring, rows
 
 
 def adaptive(k: int, *, modes: bool = False, per_matrix: int = 0, side: Callable[[int, int], int] = columns) -> Form:
@@ -20,7 +20,7 @@ def adaptive(k: int, *, modes: bool = False, per_matrix: int = 0, side: Callable
     dion = low_rank(k, lambda r: r, side)
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-        more = dealt(matrices, mesh) * 2 * ring(mesh.shards) * (2 * k * modes + per_matrix)
+        more = matrices * 2 * ring(mesh.shards) * (2 * k * modes + per_matrix)
         if mesh.replicas > 1 and (m + n) * k < m * n:
             other = rows(m, mesh) if mesh.shards > 1 else m + n - side(m, n)
             more += matrices * 2 * ring(mesh.replicas) * (other * k * modes + per_matrix)

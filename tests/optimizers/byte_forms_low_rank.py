@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simdist.optimizers import MeshShape
-from tests.optimizers.byte_forms import WIDTH, Form, dealt, low_rank, ring, rows
+from tests.optimizers.byte_forms import WIDTH, Form, low_rank, ring, rows
 
 
 def owned_right_factor(r: int) -> Form:
@@ -12,7 +12,7 @@ def owned_right_factor(r: int) -> Form:
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
         both_ways = 2 * ring(mesh.shards) * rows(m, mesh) * r
-        return plain(m, n, matrices, mesh) + WIDTH * dealt(matrices, mesh) * both_ways
+        return plain(m, n, matrices, mesh) + WIDTH * matrices * both_ways
 
     return form
 
@@ -21,7 +21,7 @@ def exact_pairs(r: int, owners: bool) -> Form:
     """The oracle: M gathered by everybody, or brought to owners who send both factors."""
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-        c, f, mine = dealt(matrices, mesh), mesh.shards, rows(m, mesh)
+        c, f, mine = matrices, mesh.shards, rows(m, mesh)
         if not owners:
             return WIDTH * ring(f) * c * f * mine * n
         if f > 1:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil
 
 from simdist.optimizers import MeshShape
-from tests.optimizers.byte_forms import WIDTH, Form, dealt, ring, rows
+from tests.optimizers.byte_forms import WIDTH, Form, ring, rows
 
 
 def submatrix(
@@ -22,7 +22,7 @@ def submatrix(
     """
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-        f, c = mesh.shards, dealt(matrices, mesh) if back else matrices
+        f, c = mesh.shards, matrices
         if f == 1:
             chosen = m * ceil(fraction * n) if columns and m > n else ceil(fraction * m) * n
             return WIDTH * ring(mesh.replicas) * matrices * chosen if back else 0.0

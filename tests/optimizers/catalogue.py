@@ -148,8 +148,7 @@ CASES: tuple[Case, ...] = (
         NorMuon(lr=0.1),
         # two statistics a matrix all-reduced over shards
         lambda m, n, matrices, mesh: (
-            forms.muon_owner(m, n, matrices, mesh)
-            + 2 * forms.ring(mesh.shards) * 2 * forms.WIDTH * forms.dealt(matrices, mesh)
+            forms.muon_owner(m, n, matrices, mesh) + 2 * forms.ring(mesh.shards) * 2 * forms.WIDTH * matrices
         ),
         scale_invariant=True,
         same_as=(Limit(NorMuon(lr=0.1, kernel="svd"), NorMuon(lr=0.1, kernel="svd", variant="paper")),),

@@ -126,6 +126,7 @@ class Driver:
                     continue
                 assert len({request.label for request in requests}) == 1
                 label: Label = first.label
+                owners = label.owners.ranks if label.owners else first.axis.size
                 if not label.free:
                     outcome.transfers.append(
                         Transfer(
@@ -135,7 +136,7 @@ class Driver:
                             label.purpose,
                             label.tensor,
                             label.wire,
-                            self.message(mesh, first),
+                            self.message(mesh, first) * owners // first.axis.size,
                         )
                     )
                 columns.append(self.answer(mesh, requests))

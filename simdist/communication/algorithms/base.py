@@ -183,7 +183,6 @@ def check_op(op: str) -> None:
 
 @lru_cache(maxsize=256)
 def _rounds(plan: Plan, op: str, payload_bytes: int, members: int, root: int) -> Rounds:
-    check_op(op)
     assert payload_bytes >= 0
     assert 0 <= root < members
     if members == 1:

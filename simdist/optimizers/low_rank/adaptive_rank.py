@@ -36,7 +36,7 @@ from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.optimizers.low_rank.rank_controller import RankController, RankState, active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
-from simdist.optimizers.real_matrices import average_matrices
+from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
@@ -179,11 +179,8 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         squares = seen.squares
         if squares is None:
-            squares = await worker.mesh.shards.sum(
-                to_statistic_dtype(seen.w.double().square().sum(dim=-2, keepdim=True), like=seen.w),
-                part="norms",
-                wire="statistics",
-            )
+            local = to_statistic_dtype(seen.w.double().square().sum(dim=-2, keepdim=True), like=seen.w)
+            squares = await StackAxis.over_shards(stack, worker).sum(local, "norms", "statistics")
         lengths = squares.squeeze(-2).double().sqrt()
         error = await self._relative_error(stack, worker, seen) if self.quality_control else None
         before = RankState(state.rank, state.erank, state.error)
@@ -202,7 +199,7 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
 
         If replicas exchange factors, the squared norms are averaged over replicas first.
         """
-        await record_compute(worker, "error", seen.gathered.dtype, norms_cost(stack))
+        await record_compute(worker, "error", seen.gathered.dtype, norms_cost(stack, worker))
         parts = (seen.gathered - seen.captured, seen.gathered)
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=seen.gathered), "error")
@@ -241,14 +238,15 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
         return columns
 
 
-def norms_cost(stack: Stack) -> Cost:
+def norms_cost(stack: Stack, worker: Worker) -> Cost:
     """Return the cost of measuring the approximation error: a subtraction and two Frobenius norms of local rows."""
-    return Cost(5.0 * stack.local_numel, 2.0 * stack.local_numel, "elementwise", kernels=2)
+    numel = stack.local_numel // stack.count * count_charged_matrices(stack, worker)
+    return Cost(5.0 * numel, 2.0 * numel, "elementwise", kernels=2)
 
 
 async def reduce_squares(rule: LowRankOptimizer, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
     """Sum partial squared norms ``[..., matrices, k]`` over shards, and average them over replicas that differ."""
-    squares = await worker.mesh.shards.sum(squares, part=part, wire="statistics")
+    squares = await StackAxis.over_shards(stack, worker).sum(squares, part, "statistics", dim=-2)
     if rule.syncs_replicas(stack.shape, stack.mesh):
-        squares = await average_matrices(stack, squares, worker, part, "statistics", dim=-2)
+        squares = await StackAxis.over_replicas(stack, worker).mean(squares, part, "statistics", dim=-2)
     return squares

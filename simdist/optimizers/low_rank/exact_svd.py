@@ -23,7 +23,6 @@ from torch.nn.functional import pad
 from simdist.linalg.costs import Cost, svd_cost
 from simdist.linalg.tolerances import find_storage_noise
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
-from simdist.optimizers.real_matrices import gather_from_replicas
 
 
 class SingularPairs(NamedTuple):
@@ -50,23 +49,24 @@ async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackLa
     singular values, the rotations. They are the same on all workers, which have bitwise identical inputs, and they
     cancel in the update.
     """
-    shards, replicas, noise = layout.shards, layout.worker.mesh.replicas, layout.noise_floor(matrix)
+    shards = layout.connect(layout.shards)
+    replicas = layout.connect(layout.worker.mesh.replicas)
+    noise = layout.noise_floor(matrix)
     if not owners:
-        whole = await shards.all_gather(matrix, dim=-2, part="M")
+        whole = await shards.gather_rows(matrix, "M")
         right, left, squares = _pairs(whole, low_rank, noise, layout.m)
-        right = shards.share(right, dim=-2)
+        right = shards.axis.share(right, dim=-2)
         known_squares: Tensor | None = squares
-    elif shards.size > 1:
-        whole = await shards.all_to_all(matrix, split_dim=-3, concat_dim=-2, part="M")
+    elif shards.axis.size > 1:
+        whole = await shards.send_to_owners(matrix, "M")
         right, left, _ = _pairs(whole, low_rank, noise, layout.m)
-        left = await shards.all_gather(left, dim=-3, part="U")
-        right = await shards.all_to_all(right, split_dim=-2, concat_dim=-3, part="Vbar")
+        left = await shards.gather_from_owners(left, "U")
+        right = await shards.return_from_owners(right, "Vbar")
         known_squares = None
     else:
-        right, left, _ = _pairs(replicas.share(matrix, dim=-3), low_rank, noise, layout.m)
-        count = layout.sent or layout.matrices
-        left = await gather_from_replicas(left, count, layout.worker, "U")
-        right = await gather_from_replicas(right, count, layout.worker, "Vbar")
+        right, left, _ = _pairs(replicas.axis.share(matrix, dim=-3), low_rank, noise, layout.m)
+        left = await replicas.gather_from_owners(left, "U")
+        right = await replicas.gather_from_owners(right, "Vbar")
         known_squares = None
     # Dropped pairs are zero in the replicated factor.
     keep = ((left != 0).any(dim=-2, keepdim=True)).expand_as(right)
@@ -89,4 +89,4 @@ def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, 
 def exact_svd_cost(layout: StackLayout, owners: bool) -> Cost:
     """Return one worker's SVD cost: for all matrices, or for its share if ``owners`` splits them among workers."""
     num_owners = layout.worker.mesh.shards.size if layout.shards.size > 1 else layout.worker.mesh.replicas.size
-    return svd_cost(layout.m, layout.n, layout.matrices / (num_owners if owners else 1))
+    return svd_cost(layout.m, layout.n, layout.matrices / num_owners if owners else layout.charged)

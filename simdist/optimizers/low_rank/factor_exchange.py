@@ -34,7 +34,7 @@ from simdist.codecs.config import CodecName, get_cached_codec, warn_if_residual_
 from simdist.exchange import Channel, MeanChannel
 from simdist.exchange.encoded_mean import average_each
 from simdist.linalg.zero_padding import pad_batch
-from simdist.optimizers.real_matrices import count_sent_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.stack import Stack
 from simdist.program import Worker
 from simdist.settings import Settings
@@ -127,7 +127,10 @@ class FactorExchange:
         """
         label = self.worker.mesh.workers.label
         named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
-        channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
+        # The codec skips the padding of a whole stack even with ``mesh.send_padding``.
+        is_skipped = self.settings.factor_codec is not None and factor.shape[-3] == self.stack.count
+        replicas = named.mesh.replicas if is_skipped else StackAxis.over_replicas(self.stack, named).axis
+        channel = MeanChannel(replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
         return await self.settings.exchange_factor(self.stack, part, factor, channel)
 
     async def average_right(self, w: Tensor) -> tuple[Tensor, Tensor]:
@@ -135,7 +138,7 @@ class FactorExchange:
 
         Returns the mean and ``decode(encode(w))``. If error feedback for the codec is off, returns the mean and ``w``.
         """
-        results = await self.send("W", w.narrow(-3, 0, count_sent_matrices(self.stack, self.worker)))
+        results = await self.send("W", w.narrow(-3, 0, StackAxis.over_replicas(self.stack, self.worker).sent))
         mean, sent = (self.clear_padding("W", pad_batch(x, -3, self.stack.count)) for x in results)
         return mean, sent if self.settings.factor_feedback else w
 

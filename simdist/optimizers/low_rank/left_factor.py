@@ -3,8 +3,8 @@
 Householder QR and microsoft/dion's two Cholesky methods give the same columns up to signs, which cancel in the update.
 
 The matrices are divided among the ranks, and the rank that orthonormalizes a matrix's P is its *owner*. All-zero
-matrices pad the batch so that all owners have equally many. Replicas may average P instead of the gradient. They avoid
-sending the all-zero matrices as follows:
+matrices pad the batch so that all owners have equally many, but are not sent. If replicas average P instead of the
+gradient, their links carry equal loads even if the owners have unequally many real matrices:
 
 - With sharding, each shard averages one slice of every P, and an all-to-all over shards moves the slices to the owners.
 - Without sharding, leftover matrices (2 of 10, with 4 replicas) are all-reduced, and every replica runs their QR. Two
@@ -30,7 +30,7 @@ from simdist.linalg.zero_padding import pad_batch, skip_padding
 from simdist.optimizers.base import Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange
-from simdist.optimizers.real_matrices import count_sent_matrices, gather_from_replicas
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Worker
 from simdist.program.concurrency import together_in_exchanges
 from simdist.program.random import normal
@@ -109,17 +109,17 @@ async def compute_left_factor(
     # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
     if worker.mesh.shards.size > 1:
         p = await _reduce_to_shards(stack, term, compressed, exchange)
-        u: Tensor = await worker.mesh.shards.all_gather(await orthonormalize_owned(p), dim=-3, part="P")
-        return u
-    count = count_sent_matrices(stack, worker)
+        return await StackAxis.over_shards(stack, worker).gather_from_owners(await orthonormalize_owned(p), "P")
+    replicas = StackAxis.over_replicas(stack, worker)
+    count = replicas.sent
     if exchange is not None:
         p, _ = await exchange.send("P", term.compute().narrow(-3, 0, count))
         p = exchange.clear_padding("P", pad_batch(p, -3, stack.count)).narrow(-3, 0, count)
         return pad_batch(await orthonormalize_owned(p), -3, stack.count)
     if compressed:
-        return pad_batch(await _average_among_replicas(term, count, orthonormalize_owned), -3, stack.count)
+        return pad_batch(await _average_among_replicas(term, replicas, orthonormalize_owned), -3, stack.count)
     owned = await orthonormalize_owned(worker.mesh.replicas.share(term.compute(), dim=-3))
-    return await gather_from_replicas(owned, count, worker, "P")
+    return await replicas.gather_from_owners(owned, "P")
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
@@ -147,7 +147,7 @@ class _PartialProduct(NamedTuple):
     def compute(self) -> Tensor:
         return _partial_p(self.filled, self.m, self.basis)
 
-    def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
+    def defer(self, arrange: Callable[[Tensor], Tensor]) -> Any:
         """Return ``arrange(self.compute())`` as a lazy input for a collective. Delaying the matmul saves memory."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
@@ -161,17 +161,19 @@ async def _reduce_to_shards(
     With ``compressed``, the result is also averaged over replicas. ``exchange`` adds a lossy encoding between replicas.
     """
     mesh = term.worker.mesh
+    shards = StackAxis.over_shards(stack, term.worker)
+    replicas = StackAxis.over_replicas(stack, term.worker)
 
     async def average(p: Tensor) -> Tensor:
         if exchange is not None:
             return (await exchange.send("P", p))[0]
-        mean: Tensor = await mesh.replicas.mean(p, part="P") if compressed else p
+        mean: Tensor = await replicas.axis.mean(p, part="P") if compressed else p
         return mean
 
-    count = count_sent_matrices(stack, term.worker)
+    count = replicas.sent
     if count == stack.count or not compressed:
         # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
-        p = await average(await mesh.shards.reduce_scatter(term.defer(), dim=-3, part="P"))
+        p = await average(await shards.reduce_to_owners(term.defer, "P"))
     else:
         keeps_columns = exchange is not None and exchange.needs_columns
         n = stack.shape[1]
@@ -182,21 +184,22 @@ async def _reduce_to_shards(
             return pad(rows, (0, 0, 0, -rows.shape[-2] % mesh.shards.size))
 
         slices = await average(await mesh.shards.reduce_scatter(term.defer(arrange), dim=-2, part="P"))
-        rows = await mesh.shards.all_to_all(pad_batch(slices, -3, stack.count), split_dim=-3, concat_dim=-2, part="P")
+        rows = await shards.send_to_owners(pad_batch(slices, -3, stack.count), "P")
         p = rows[..., :n, :] if keeps_columns else rows[..., : n * rank, 0].unflatten(-1, (rank, n)).mT
         p = p.contiguous()
     return p if exchange is None else exchange.clear_padding("P", p)
 
 
 async def _average_among_replicas(
-    term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
+    term: _PartialProduct, group: StackAxis, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
 ) -> Tensor:
     """Average the matrices that the batched matmul ``term`` produces over DDP replicas, and orthonormalize each mean.
 
-    Returns only the first ``count`` matrices, since the rest are padding. Each replica calls ``orthonormalize_owned``
-    on its share of the matrices, and the results are all-gathered.
+    Returns only the first ``group.sent`` matrices, since the rest are padding. Each replica calls
+    ``orthonormalize_owned`` on its share of the matrices, and the results are all-gathered.
     """
-    replicas = term.worker.mesh.replicas
+    replicas = group.axis
+    count = group.sent
     divided = 0 if replicas.one_hop else count - count % replicas.size
     rest = (count - divided, term.m.shape[-1], term.basis.shape[-1])
 

@@ -51,7 +51,7 @@ from simdist.errors import InputError
 from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.meta_tensor_branching import Decide
-from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
+from simdist.linalg.zero_padding import mark_nonzero_matrices, pad_batch, skip_padding
 from simdist.optimizers.base import MeshShape, ParameterStates, Rule, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
@@ -63,7 +63,7 @@ from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorM
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
-from simdist.optimizers.real_matrices import average_matrices, average_products, count_sent_matrices
+from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.optimizers.trial_updates import Trial, are_same_updates, run_first_possible
@@ -388,7 +388,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     def _make_factor_context(self, stack: Stack, worker: Worker, guess: Decide | None) -> FactorContext:
         m, n = stack.shape
-        layout = StackLayout(m, n, stack.count, worker, count_sent_matrices(stack, worker), len(stack.names))
+        layout = StackLayout(m, n, stack.count, worker, len(stack.names))
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
@@ -425,7 +425,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
         report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
         # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
-        matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
+        matmul = replace(self._matmul_cost(stack, state, worker), numbers=0.0)
         await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
@@ -462,16 +462,16 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return state._replace(buffer=skip_padding(self.plan().overwrite_residual, len(stack.names), terms))
         state = await self.feed_back(stack, worker, seen, state)
         if self._should_average_buffers(stack, int(state.step) + 1):
-            state = state._replace(buffer=await average_matrices(stack, state.buffer, worker, "buffer"))
+            state = state._replace(buffer=await StackAxis.over_replicas(stack, worker).mean(state.buffer, "buffer"))
         return state
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
         """Return the matmul dtype that the timing model assumes: bfloat16 for bfloat16 state, else ``x.dtype``."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
-    def _matmul_cost(self, stack: Stack, state: Any) -> Cost:
+    def _matmul_cost(self, stack: Stack, state: Any, worker: Worker) -> Cost:
         """Return the FLOPs and memory traffic of multiplying each matrix shard in ``stack`` by a low-rank factor."""
-        return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], stack.count)
+        return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], count_charged_matrices(stack, worker))
 
     def _should_average_buffers(self, stack: Stack, step: int) -> bool:
         every = self.average_buffers_every
@@ -495,7 +495,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         right = RIGHT_FACTORS[setting.choice.right_factor]
         cost = right.cost(stack.rows, low_rank, setting)
         dtype = accumulated.dtype
-        matmul = self._matmul_cost(stack, state)
+        matmul = self._matmul_cost(stack, state, worker)
         if isinstance(right, ExactFactorMethod):
             await record_compute(worker, "orth", dtype, *cost)
             u, factor = await right.apply(accumulated, state.basis, setting)
@@ -515,7 +515,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         if exchange is not None:
             w, sent = await exchange.average_right(project(accumulated, u))
         elif compressed:
-            w = await average_products(stack, project, (accumulated, u), worker, "W")
+            replicas = StackAxis.over_replicas(stack, worker)
+            products = worker.ops.lazily(lambda m, u: project(m, u).narrow(-3, 0, replicas.sent), accumulated, u)
+            w = pad_batch(await replicas.axis.mean(products, part="W"), -3, stack.count)
         else:
             w = project(accumulated, u)
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).

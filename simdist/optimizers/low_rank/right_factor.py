@@ -217,7 +217,7 @@ def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]
     choice = context.choice
     layout = context.place
     owned = choice.orthonormalization == "all_to_all"
-    matrices = layout.matrices / layout.shards.size if owned else layout.matrices
+    matrices = layout.matrices / layout.shards.size if owned and layout.shards.size > 1 else layout.charged
     # polar and interp add an SVD of an r x r or 2r x r matrix and a matmul with Q.
     core = {"polar": r, "interp": 2 * r}.get(choice.right_factor)
     extra = (
@@ -236,7 +236,7 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     """
     shards = context.place.shards
     local = to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
-    squares = await shards.sum(local, part="norms", wire="statistics")
+    squares = await context.place.connect(shards).sum(local, "norms", "statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
     # A sum that underflowed or saturated in the wire dtype would blow up its column, so extrapolate from this shard.
     lost = (squares < local / 2) | (squares == torch.finfo(torch.float16).max)
@@ -290,7 +290,7 @@ async def _householder(
     matrix into blocks of columns that are factorized separately, and ``join`` puts them together.
     """
     layout = context.place
-    whole = await layout.shards.all_gather(w, dim=-2, part="W")
+    whole = await layout.connect(layout.shards).gather_rows(w, "W")
     q = join(reduced_q(split(whole[..., : layout.m, :])))
     keep = leading_columns_mask(whole)
     q = torch.where(keep, q, torch.zeros_like(q))
@@ -309,7 +309,7 @@ async def _exact_svd(m: Tensor, v: Tensor, context: FactorContext) -> tuple[Tens
 def _block_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
     assert context.choice.block is not None
     k = min(context.choice.block, r)
-    blocks = context.place.matrices * -(-r // k)
+    blocks = context.place.charged * -(-r // k)
     if context.choice.signs == "raw":
         return (householder_qr_cost(context.place.m, k, blocks),)
     return cholesky_qr_cost(rows, k, blocks, 2 if context.choice.gram_passes == 2 else 1)
@@ -317,7 +317,7 @@ def _block_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
 
 def _colnorm_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
     # FLOPs: square, add, divide. Memory: one read for the norms, one read and one write for the division.
-    numel = float(context.place.matrices * rows * r)
+    numel = float(context.place.charged * rows * r)
     return (Cost(3.0 * numel, 3.0 * numel, "elementwise", kernels=2),)
 
 
@@ -330,7 +330,7 @@ RIGHT_FACTORS: dict[RightFactorName, RightFactorMethod | ExactFactorMethod] = {
     "interp": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR | {"tau"}),
     "block_qr": RightFactorMethod(_block_qr, _block_cost, frozenset({"gram_passes", "block", "signs"})),
     # Every worker factorizes the full W.
-    "qr_raw": RightFactorMethod(_qr_raw, lambda rows, r, s: (householder_qr_cost(s.place.m, r, s.place.matrices),)),
+    "qr_raw": RightFactorMethod(_qr_raw, lambda rows, r, s: (householder_qr_cost(s.place.m, r, s.place.charged),)),
     "exact_svd": ExactFactorMethod(
         _exact_svd,
         lambda rows, r, s: (exact_svd_cost(s.place, s.choice.orthonormalization == "all_to_all"),),

@@ -27,6 +27,7 @@ from simdist.linalg.orthonormalize import GramFactor, factorize_gram, mask_with_
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Axis, Worker
 
 GramPasses = Literal[1, 2, "auto"]
@@ -40,20 +41,27 @@ _MIN_FLOAT32_SINE = 0.03
 class StackLayout(NamedTuple):
     """Describes a tensor of shape ``[matrices, m, n]`` whose m rows are sharded over ``worker``'s FSDP group.
 
-    The first ``filled`` matrices hold data, and the rest are zero padding. Replicas exchange only the first ``sent``
-    matrices. For both counts, None means all matrices.
+    The first ``filled`` matrices hold data, and the rest are zero padding. None means all matrices.
     """
 
     m: int
     n: int
     matrices: int
     worker: Worker
-    sent: int | None = None
     filled: int | None = None
 
     @property
     def shards(self) -> Axis:
         return self.worker.mesh.shards
+
+    @property
+    def charged(self) -> int:
+        """The number of matrices for which a worker is charged compute, if it works on all of them."""
+        return self.connect(self.shards).sent
+
+    def connect(self, axis: Axis) -> StackAxis:
+        """Return the collectives of ``axis`` on this stack."""
+        return StackAxis(axis, self.filled or self.matrices, self.matrices, self.worker)
 
     def noise_floor(self, w: Tensor) -> float:
         """Return ``tol`` such that singular values of ``w`` below ``tol * ||w||_F`` are only rounding error."""
@@ -101,7 +109,8 @@ async def gram_qr(
     branch condition to a bool (``default`` on meta tensors); all shards take the same branches.
     """
     dtype = select_product_dtype(w)
-    gram = await _reduce_gram(w.to(dtype), w, layout, "gram")
+    matrix_dim = -4 if blocks else -3
+    gram = await _reduce_gram(w.to(dtype), w, layout, "gram", matrix_dim)
     noise = layout.noise_floor(w)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
@@ -114,7 +123,6 @@ async def gram_qr(
     second_pass = (
         decide((first.orthogonality_error > ORTHOGONALITY_TOLERANCE).any(), False) if passes == "auto" else passes == 2
     )
-    matrix_dim = -4 if blocks else -3
     if decide(first.has_16_bits.movedim(matrix_dim, 0)[: layout.filled].any(), False):
         first = stabilize_gram_factor(first, gram, last=not second_pass)
     if dtype != torch.float64 and decide(_is_ill_conditioned(first).any(), False):
@@ -123,13 +131,13 @@ async def gram_qr(
     upper = first.upper
     keep = first.keep
     if second_pass and passes == "auto":
-        count = layout.matrices * (w.shape[-3] if blocks else 1)
+        count = layout.charged * (w.shape[-3] if blocks else 1)
         await record_compute(layout.worker, "right factor", w.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
     if second_pass:
         part = "gram" if passes == 2 else "gram again"
         # W's noise floor, rescaled to the columns of the first pass's Q.
         floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
-        second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part))
+        second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part, matrix_dim))
         q = second.solve(q, dtype)
         upper = second.upper @ upper
         keep = keep & second.keep
@@ -158,16 +166,15 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
     return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), mask_with_identity(keep, upper), keep)
 
 
-async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
+async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str, matrix_dim: int) -> Tensor:
     """Return ``q^T q`` for a row-sharded ``q`` by an all-reduce. ``w`` only sets the dtype (at least float32)."""
-    gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
-    return gram
+    return await layout.connect(layout.shards).sum(to_statistic_dtype(q.mT @ q, like=w), part, "statistics", matrix_dim)
 
 
 async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout, blocks: bool) -> ShardedQR:
-    count = layout.matrices * (w.shape[-3] if blocks else 1)
+    count = layout.charged * (w.shape[-3] if blocks else 1)
     await record_compute(layout.worker, "right factor", w.dtype, householder_qr_cost(layout.m, w.shape[-1], count))
-    whole = await layout.shards.all_gather(w, dim=-2, part="W")
+    whole = await layout.connect(layout.shards).gather_rows(w, "W", -4 if blocks else -3)
     result = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w), blocks), w.dtype, layout, blocks)
     q = layout.shards.share(pad(result.q, (0, 0, 0, whole.shape[-2] - layout.m)), dim=-2)
     return ShardedQR(q, result.upper, result.keep, squares)
@@ -180,14 +187,14 @@ async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout:
     are zeroed. Returns this worker's rows of the result, and a mask that is False in the zeroed columns. Without
     sharding, every replica factorizes all matrices.
     """
-    shards = layout.shards
+    shards = layout.connect(layout.shards)
     low_rank = w.shape[-1]
-    whole = await shards.all_to_all(w, split_dim=-3, concat_dim=-2, part="W")
+    whole = await shards.send_to_owners(w, "W")
     qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
     # No entry of a factor exceeds sqrt(r), so a larger sentinel value marks dropped columns without an extra message.
     bound = math.sqrt(low_rank)
     marked = torch.where(qr.keep, make(qr), 2 * bound).to(w.dtype)
     marked = pad(marked, (0, 0, 0, whole.shape[-2] - layout.m))
-    received = await shards.all_to_all(marked, split_dim=-2, concat_dim=-3, part="Vbar")
+    received = await shards.return_from_owners(marked, "Vbar")
     kept = received < 1.5 * bound
     return torch.where(kept, received, torch.zeros_like(received)), kept

@@ -13,6 +13,7 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
@@ -33,7 +34,7 @@ from simdist.optimizers.low_rank.right_factor import (
 )
 from simdist.optimizers.low_rank.sharded_qr import StackLayout, to_statistic_dtype
 from simdist.optimizers.low_rank.variant import LowRankVariant
-from simdist.optimizers.real_matrices import count_sent_matrices
+from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
 from simdist.optimizers.stack import Stack
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Axis, MeshShape, Worker
@@ -65,10 +66,11 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     tensor = Axis.from_rank("tensor", stack._slices, 0, worker.mesh.workers.label)
     replicas = (worker if rule.syncs_replicas(stack.shape, stack.mesh) else worker.within("shards")).mesh.replicas
     rank = rule.low_rank(stack.shape)
-    matmul = matmul_cost(stack.rows, rank, x.shape[-1], stack.count)
+    matmul = matmul_cost(stack.rows, rank, x.shape[-1], count_charged_matrices(stack, worker))
     dtype = rule.multiplies_in(x)
     step = int(state.step)
-    count = count_sent_matrices(stack, worker) if replicas.size > 1 else stack.count
+    slices = StackAxis(tensor, len(stack.names), stack.count, worker)
+    count = (StackAxis.over_replicas(stack, worker) if replicas.size > 1 else slices).sent
 
     async def average(term: Tensor, axis: Axis, part: str) -> Tensor:
         async def encode(chunk: Tensor) -> Tensor:
@@ -81,20 +83,20 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
         mean = await average_partial_sums(term[:count], 3, [axis], replicas, part, encode if is_encoded else None)
         return pad_batch(mean, -3, stack.count)
 
-    basis = (await tensor.all_gather(state.basis.to(x.dtype), -1, part="V"))[..., :rank]
+    basis = (await slices.gather_rows(state.basis.to(x.dtype).mT, "V")).mT[..., :rank]
     await record_compute(worker, "P", dtype, matmul)
     p = await average(x.mT @ basis, worker.mesh.shards, "P")
     # Dividing the tall products by rows costs as much as dividing them by matrices.
     cost = left_factor_cost(stack.shape[1], rank, rule.left_factor, step, rule.cqr_warmup, stack.count // tensor.size)
     await record_compute(worker, "orth", x.dtype, *cost)
-    await _simulate_left_factor(rule, p, step, tensor)
+    await _simulate_left_factor(rule, p, step, slices)
     await record_compute(worker, "W", dtype, matmul)
     w = await average(x @ p, tensor, "W")
 
     choice = rule.plan().right
     if choice.orthonormalization == "all_to_all":  # each shard must own equally many matrices
         w = basis = w.new_empty(len(w) + -len(w) % stack.mesh.shards, stack.rows, rank)
-    context = FactorContext(choice, StackLayout(stack.shape[0], stack.shape[1], len(w), worker))
+    context = FactorContext(choice, StackLayout(stack.shape[0], stack.shape[1], len(w), worker, len(stack.names)))
     right = RIGHT_FACTORS[choice.right_factor]
     await record_compute(worker, "right factor", x.dtype, *right.cost(stack.rows, rank, context))
     await right.apply(w, basis, context)
@@ -105,16 +107,15 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     return state._replace(step=state.step + 1)
 
 
-async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: Axis) -> None:
+async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: StackAxis) -> None:
     """Issue the collectives that orthonormalize ``p`` [matrices, n/T, r]. Each small factorization has one owner."""
     count, rows, rank = p.shape
-    if rule.left_factor == "householder" or rows * tensor.size <= rank:
-        owned = await tensor.all_to_all(p, split_dim=-3, concat_dim=-2, part="P")
-        await tensor.all_to_all(owned, split_dim=-2, concat_dim=-3, part="P")
+    if rule.left_factor == "householder" or rows * tensor.axis.size <= rank:
+        await tensor.return_from_owners(await tensor.send_to_owners(p, "P"), "P")
         return
     sketches = rule.left_factor == "rcqr" or step < rule.cqr_warmup
     heights = {"sketch": sketch_rows(rank), "gram": rank} if sketches else {"gram": rank}
     for part, height in heights.items():
         terms = to_statistic_dtype(p.new_empty(count, height, rank), like=p)
-        owned = await tensor.reduce_scatter(terms, -3, part=part, wire="statistics")
-        await tensor.all_gather(owned[..., :rank, :], -3, part=part, wire="statistics")
+        owned = await tensor.reduce_to_owners(partial(lambda x, select: select(x), terms), part, "statistics")
+        await tensor.gather_from_owners(owned[..., :rank, :], part, "statistics")

@@ -32,6 +32,7 @@ from simdist.communication.event_log import EventLog
 from simdist.compute_types import GradientReadiness, PassOperators, Scope
 from simdist.errors import InputError, format_command
 from simdist.program.mesh_shape import AXES, parse_axis
+from simdist.program.transfer_labels import OWNER_OPS
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.schemas import MeshChange
 
@@ -292,7 +293,7 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     op = kind(**fields)
     _check_types(op)
     if isinstance(op, CollectiveOp):
-        for name, value, known in (("op", op.op, OPS), ("axis", parse_axis(op.axis)[0], AXES)):
+        for name, value, known in (("op", op.op, (*OPS, *OWNER_OPS)), ("axis", parse_axis(op.axis)[0], AXES)):
             if value not in known:
                 raise ValueError(f"{name}: got {getattr(op, name)!r}; expected one of {', '.join(known)}")
     return op

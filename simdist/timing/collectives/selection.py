@@ -9,12 +9,14 @@ import numpy as np
 
 from simdist.communication.algorithms import Collectives, GroupShape, Plan
 from simdist.communication.algorithms.base import Rounds, validate_custom_plan
+from simdist.communication.algorithms.owners import OwnerExchange
 from simdist.network.array_types import Floats
 from simdist.network.bottleneck_links import Mask
 from simdist.network.capacity_cache import CapacityCache
 from simdist.network.flow_simulator import Route, drain
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
+from simdist.program.transfer_labels import OWNER_OPS
 from simdist.settings import is_built_in
 from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.pipelined_durations import StreamLoadCache, build_timed_rounds
@@ -78,6 +80,9 @@ class AlgorithmSelector:
         return plans
 
     def _choose(self, group: tuple[int, ...], shape: GroupShape, op: str, size: int, root: int, read: Mask) -> Plan:
+        if op in OWNER_OPS:
+            even, _ = OWNER_OPS[op]
+            return OwnerExchange.from_plan(self._choose(group, shape, even, size, 0, read), even, shape)
         estimate_seconds = partial(self.uncontended_seconds, group, op, size, root, read=read)
         return self._collectives.choose(op, size, shape, root, estimate_seconds)
 

@@ -1,0 +1,67 @@
+"""Collectives between a whole group and its *owners*, ranks 0 to ``root``, which each have one chunk of the payload.
+
+They are the all-to-all, reduce-scatter and all-gather in which the other ranks' chunks are empty. For a payload of S
+bytes, n ranks send (n - 1) S bytes in total, as in the even forms, but an owner's link can carry more than the mean.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from simdist.communication.algorithms.base import GroupShape, Plan
+from simdist.communication.algorithms.channels import build_channel_rings, split_chunks_by_channel
+from simdist.communication.algorithms.direct import Direct
+from simdist.communication.algorithms.pairwise import Pairwise
+from simdist.communication.algorithms.patterns import merge_concurrent_phases, ring_all_gather, ring_reduce_scatter
+from simdist.communication.algorithms.pipelining import Stream
+from simdist.communication.algorithms.ring import MultiChannelRing
+from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offsets
+from simdist.program.transfer_labels import OWNER_OPS
+
+
+class OwnerExchange(Plan):
+    """The algorithm ``even``, with chunks only for the owners."""
+
+    even: MultiChannelRing | Pairwise | Direct
+
+    @classmethod
+    def from_plan(cls, plan: Plan, op: str, group: GroupShape) -> OwnerExchange:
+        """Return the algorithm that stands in for ``plan``, which was chosen for the even collective ``op``."""
+        rounds = sum(phase.steps for phase in plan.phases(op, 0, group.members, 0))
+        if op == "all_to_all":
+            return cls(even=Direct() if rounds < group.members - 1 else Pairwise())
+        if isinstance(plan, MultiChannelRing):
+            return cls(even=plan)
+        # The ring is pipelined, because each round would otherwise take as long as if all ranks had a chunk.
+        return cls(even=Direct() if rounds == 1 else MultiChannelRing(servers=group.servers, cards=group.cards))
+
+    @property
+    def name(self) -> str:  # type: ignore[override]
+        return self.even.name
+
+    def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
+        cut = np.pad(chunk_offsets(payload_bytes, root + 1), (0, members - root - 1), mode="edge")
+        owners_send = OWNER_OPS[op][1]
+        if isinstance(self.even, MultiChannelRing):
+            rings = build_channel_rings(members, self.even.servers, self.even.cards)
+            pattern = ring_all_gather if owners_send else ring_reduce_scatter
+            parts = zip(rings, *split_chunks_by_channel(cut, len(rings)), strict=True)
+            return (merge_concurrent_phases([pattern(ranks, low[ranks], high[ranks]) for ranks, low, high in parts]),)
+        offsets = np.arange(1, members).reshape((-1, 1) if isinstance(self.even, Pairwise) else (1, -1))
+
+        def exchange(step: int) -> Moves:
+            owner, offset = (grid.ravel() for grid in np.meshgrid(np.arange(root + 1), offsets[step]))
+            ends = (owner, (owner + offset) % members) if owners_send else ((owner - offset) % members, owner)
+            return Moves(*ends, cut[owner], cut[owner + 1])
+
+        return (Phase(len(offsets), exchange),)
+
+    def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
+        sent = np.zeros(members, dtype=np.int64)
+        for source, _, size in self.phases(op, payload_bytes, members, root)[0].sum_messages():
+            np.add.at(sent, source, size)
+        return tuple(sent.tolist())
+
+    def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
+        # The busiest link of a ring carries the whole payload, instead of all chunks but one.
+        return self.even.stream(OWNER_OPS[op][0], -(-payload_bytes * members // (members - 1)), members, 0)
