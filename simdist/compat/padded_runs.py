@@ -1,4 +1,4 @@
-"""Runs of earlier releases whose replicas exchanged the all-zero matrices that pad a stack.
+"""Runs of earlier releases whose workers exchanged the all-zero matrices that pad a stack.
 
 Such a run is resumed and repeated with ``mesh.send_padding``, so that its bytes and losses are those of the stored run.
 """
@@ -16,26 +16,30 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.schedules import Job
 
-_REVISION = 6
+#: The numerics revisions since which replicas, and shards, send no padding.
+_REPLICAS_REVISION = 6
+_SHARDS_REVISION = 8
+
+
+def find_former_padding(run: Path, scenario: Scenario) -> dict[str, Any]:
+    """Return the override with which ``scenario`` sends the padding that the release of ``run`` sent, if any."""
+    mesh = scenario.mesh
+    environment = read_json_or_empty(run / "environment.json")
+    if mesh.send_padding is not None or mesh.exchange_options.sends_padding or not environment:
+        return {}
+    revision = infer_initial_revision(environment)
+    if revision < _REPLICAS_REVISION and mesh.replicas > 1:
+        return {"mesh.send_padding": True}
+    return {"mesh.send_padding": "shards"} if revision < _SHARDS_REVISION and mesh.shards > 1 else {}
 
 
 def needs_padding(run: Path, scenario: Scenario, job: Job) -> bool:
-    """Return whether the checkpoints of ``run`` hold steps that sent padding, which ``scenario`` would leave out."""
-    mesh = scenario.mesh
-    if mesh.send_padding is not None or mesh.exchange_options.sends_padding or not _has_old_checkpoints(run):
+    """Return whether the checkpoints of ``run`` predate the corrections and hold padded stacks."""
+    if not _has_old_checkpoints(run):
         return False
     parts = [job.restrict_to_stage(index) for index in range(len(job.stages))] or [job]
     jobs = [scenario.schedule.averages(axis, part) for axis in ("shards", "replicas") for part in parts]
-    stacks = [assignment.stack for one in jobs for assignment in one.layout().assignments]
-    return any(stack.mesh.replicas > 1 and stack.count > len(stack.names) for stack in stacks)
-
-
-def may_have_padded(run: Path, scenario: Scenario) -> bool:
-    """Return whether ``run`` predates the correction, which could change the bytes of its ``scenario``."""
-    if scenario.mesh.send_padding is not None or scenario.mesh.replicas == 1 or scenario.optimizer.elementwise:
-        return False
-    environment = read_json_or_empty(run / "environment.json")
-    return bool(environment) and infer_initial_revision(environment) < _REVISION
+    return any(a.stack.count > len(a.stack.names) for one in jobs for a in one.layout().assignments)
 
 
 def adopt_padding(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
@@ -47,5 +51,5 @@ def adopt_padding(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -
 
 
 def _has_old_checkpoints(run: Path) -> bool:
-    is_old = infer_initial_revision(read_json_or_empty(run / "environment.json")) < _REVISION
+    is_old = infer_initial_revision(read_json_or_empty(run / "environment.json")) < _SHARDS_REVISION
     return is_old and any(run.glob("checkpoints/*/manifest.json"))

@@ -142,6 +142,15 @@ def _encodes_padded_stacks(scenario: Mapping[str, Any]) -> bool:
     return any("auxiliary" in one and (is_lossy or one.get("factor_codec")) for one in _iter_sections(scenario))
 
 
+def _encodes_padded_shards(scenario: Mapping[str, Any]) -> bool:
+    # Casts round each element alike, wherever it is in a message.
+    codecs = (_get_shard_codec(scenario, payload) for payload in ("factors", "statistics"))
+    if all(codec in (*_EXACT, "bf16", "fp16") for codec in codecs):
+        return False
+    is_padded = scenario["mesh"].get("send_padding", scenario["mesh"].get("matrix_batches"))
+    return not is_padded and any("auxiliary" in one for one in _iter_sections(scenario))
+
+
 def _sets_exchange_in_stages(scenario: Mapping[str, Any]) -> bool:
     mesh = scenario.get("mesh")
     if not isinstance(mesh, Mapping) or 1 in (mesh.get("replicas"), mesh.get("stages", 1)):
@@ -183,6 +192,7 @@ CORRECTIONS = (
     Correction(7, "MuonBP's block steps skip padding, which can round differently on several threads", _uses_muon_bp),
     Correction(7, "regrouping keeps momenta, and alternating PowerSGD redraws a lost factor", _restarts_aggregation),
     Correction(7, "floating-point targets have the precision of the module's output", _widens_module_output),
+    Correction(8, "shards encode their factors without the matrices that pad a stack", _encodes_padded_shards),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from simdist.compat.padded_runs import may_have_padded
+from simdist.compat.padded_runs import find_former_padding
 from simdist.compat.scenario_comparison import predates_software
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError, join_first, warn_caller
@@ -68,8 +68,8 @@ def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], Non
 def keep_stored_padding(scenario: Scenario, source: str | Path) -> Scenario:
     """Return the ``scenario`` that was loaded from ``source`` with the bytes of the run there, if it is one."""
     path = Path(source)
-    is_padded = may_have_padded(path.parent if path.name == "scenario.yaml" else path, scenario)
-    return override(scenario, {"mesh.send_padding": True}) if is_padded else scenario
+    padding = find_former_padding(path.parent if path.name == "scenario.yaml" else path, scenario)
+    return override(scenario, padding) if padding and not scenario.optimizer.elementwise else scenario
 
 
 def _began_without_software(run: Path) -> bool:

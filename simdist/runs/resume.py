@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.compat.padded_runs import needs_padding
+from simdist.compat.padded_runs import find_former_padding, needs_padding
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
@@ -164,7 +164,7 @@ def resume_locked(
         pin_user_code(scenario.to_dict())
         job, simulator = prepare_run(scenario)
         if needs_padding(folder, scenario, job):
-            scenario = override(scenario, {"mesh.send_padding": True})
+            scenario = override(scenario, find_former_padding(folder, scenario))
     task = job.task
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash:

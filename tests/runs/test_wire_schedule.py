@@ -112,15 +112,18 @@ def test_an_override_gets_whole_rows_of_the_real_matrices(tmp_path):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("shards", "is_pinned"), [(2, True), (3, False)])
-def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call, shards, is_pinned):
-    changes = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "mesh.send_padding": True, "checkpoint.every": 1}
+@pytest.mark.parametrize(
+    ("revision", "sent", "shards", "is_pinned"), [(7, "shards", 2, True), (5, True, 2, True), (5, True, 3, False)]
+)
+def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call, revision, sent, shards, is_pinned):
+    changes = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "mesh.send_padding": sent, "checkpoint.every": 1}
+    changes |= {"wire.factors": "int8"}
     whole = train(tmp_path / "whole", 2, shards, **changes)
     train(folder := tmp_path / "old", 2, shards, **changes, steps=1)
     for file in [folder / "scenario.yaml", folder / "environment.json", *folder.glob("checkpoints/*/manifest.json")]:
         data = (yaml.safe_load if file.suffix == ".yaml" else json.loads)(file.read_text())
         data.get("scenario", data).get("mesh", {}).pop("send_padding", None)
-        data |= {"numerics_revision": 5} if "numerics_revision" in data else {}
+        data |= {"numerics_revision": revision} if "numerics_revision" in data else {}
         file.write_text((yaml.safe_dump if file.suffix == ".yaml" else json.dumps)(data))
     with pytest.warns(NumericsWarning):
         repeated = simdist.run(folder, tmp_path / "again", settings={"steps": 2}, progress=False)
@@ -130,8 +133,8 @@ def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call
     assert summary(tmp_path / "command")["ledger_sha256"] == whole.summary["ledger_sha256"]
     resumed = simdist.resume(folder, settings={"steps": 2}, progress=False)
     assert bool(resumed.scenario.mesh.send_padding) == is_pinned
-    for key in ("params_sha256", "ledger_sha256"):
-        assert resumed.summary[key] == whole.summary[key]
+    for key in ("params_sha256", "ledger_sha256", "padding_share"):
+        assert resumed.summary.get(key) == whole.summary.get(key)
     assert "mesh_changes" not in json.loads((folder / "program.json").read_text())
 
 
