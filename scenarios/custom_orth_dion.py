@@ -3,7 +3,7 @@
     python scenarios/custom_orth_dion.py --set optimizer.rank=4
 
 Its parameters equal those of the built-in `orth_dion` up to rounding, and on this mesh so do its bytes. That class
-also sends no padding between replicas, drops dependent columns of W, and records its compute in more detail.
+also divides the QRs of P among the shards, drops dependent columns of W, and records its compute in more detail.
 """
 
 from typing import Any, ClassVar, NamedTuple
@@ -44,9 +44,6 @@ class SimpleOrthDion(Rule):
     def rule_for(self, role: str) -> Rule:
         return self if role == "matrix" else self.auxiliary
 
-    def multiple(self, mesh: MeshShape) -> int:
-        return mesh.shards  # pads the stack with zero matrices, so that each shard owns c / F of them
-
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         # Replicas average the two factors instead of the gradient, if those are smaller.
         return mesh.replicas > 1 and sum(shape) * self.rank < shape[0] * shape[1]
@@ -66,16 +63,19 @@ class SimpleOrthDion(Rule):
     ) -> tuple[Tensor, State]:
         shards = worker.mesh.shards
         averages_factors = self.syncs_replicas(stack.shape, stack.mesh)  # otherwise `grad` is the replicas' mean
+        n = stack.shape[1]
         r = state.basis.shape[-1]
         m = grad + state.residual  # M, [c, rows, n]
         await worker.compute(4 * 2 * r * stack.local_numel, "four matmuls", work="products", kernels=4)
 
-        # P = M^T V is a sum over all shards' rows. Each shard receives the sums of the matrices that it owns.
-        p = await shards.reduce_scatter(m.mT @ state.basis, dim=-3, part="P")  # [c, n, r] -> [c / F, n, r]
+        # P = M^T V is a sum over all shards' rows. Each shard receives a slice of it, and averages only that.
+        p = torch.nn.functional.pad(m.mT @ state.basis, (0, 0, 0, -n % shards.size))
+        p = await shards.reduce_scatter(p, dim=-2, part="P")  # [c, n, r] -> [c, n / F, r]
         if averages_factors:
-            p = await worker.mesh.replicas.mean(p, part="P")  # all-reduce of [c / F, n, r]
-        await worker.compute(4 * p.shape[-3] * stack.shape[1] * r**2, "QR", work="factorisation")
-        u = await shards.all_gather(torch.linalg.qr(p).Q, dim=-3, part="P")  # U = orth(P), [c / F, n, r] -> [c, n, r]
+            p = await worker.mesh.replicas.mean(p, part="P")  # all-reduce of [c, n / F, r]
+        p = await shards.all_gather(p, dim=-2, part="P")  # [c, n / F, r] -> [c, n, r]
+        await worker.compute(4 * stack.count * n * r**2, "QR", work="factorisation")
+        u = torch.linalg.qr(p[..., :n, :]).Q  # U = orth(P), [c, n, r]
 
         w = m @ u  # W, [c, rows, r]
         if averages_factors:
@@ -85,7 +85,7 @@ class SimpleOrthDion(Rule):
         v = w
         for _ in range(2):
             gram = await shards.sum(v.mT @ v, part="gram", wire="statistics")  # all-reduce of [c, r, r]
-            # The shift keeps the Gram matrices of padding and of dependent columns positive definite.
+            # The shift keeps the Gram matrices of dependent columns positive definite.
             shift = r * torch.finfo(v.dtype).eps * gram.diagonal(dim1=-2, dim2=-1) + torch.finfo(v.dtype).tiny
             upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
             v = torch.linalg.solve_triangular(upper, v, upper=True, left=False)  # [c, rows, r]

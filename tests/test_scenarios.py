@@ -209,14 +209,14 @@ def test_custom_optimizer_norm_is_recorded_in_the_ledger(tmp_path: Path) -> None
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("rank", "matrices"), [(2, 4), (2, 3), (6, 4)], ids=["factors", "padding", "gradients"])
+@pytest.mark.parametrize(("rank", "matrices"), [(2, 4), (6, 3)], ids=["factors", "gradients"])
 def test_custom_orth_dion_equals_the_built_in_one(tmp_path: Path, rank: int, matrices: int) -> None:
     """The last shard has a padding row. At rank 6, the factors are larger than the gradient."""
     settings = {
         "steps": 3,
         "dtype": "float64",
         "workload": {"name": "teacher", "rows": 13, "columns": 8, "matrices": matrices, "heterogeneity": 0.5},
-        "mesh": {"replicas": 2, "shards": 2, "send_padding": matrices % 2 == 1},
+        "mesh": {"replicas": 2, "shards": 2},
         "engine": {"name": "inline"},
     }
     runs = []
