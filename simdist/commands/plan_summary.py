@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from simdist.communication.ledger import describe_padding_share
 from simdist.planner.core import RunEstimate
 from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.memory_fit import MemoryFit
@@ -20,8 +21,6 @@ from simdist.units import format_count, format_days, format_size, format_time
 
 CONVERGENCE_NOTE = "A plan says nothing about convergence: a method that sends less may need more tokens."
 
-#: Less padding than this, relative to the parameters, is not reported.
-_MIN_PADDING = 0.05
 #: What the transfers of each ledger purpose carry.
 _PAYLOADS = {
     "grad_reduce": "gradients",
@@ -83,16 +82,9 @@ def describe_unfused_loss(plan: RunEstimate) -> list[str]:
 
 
 def describe_factor_padding(plan: RunEstimate) -> list[str]:
-    """Return a warning if the factors of many dummy matrices cross the slow links."""
-    if not plan.scenario.mesh.exchange_options.sends_padding:
-        return []
-    held = plan.memory.held
-    if held.get("stack_padding", 0.0) <= _MIN_PADDING * held.get("parameters", 0.0):
-        return []
-    if not plan.bottleneck_bytes_per_step or ("optimizer", "replicas") not in plan.sent:
-        return []
-    owners = plan.scenario.mesh.shape.owners
-    return [f"Slow-link bytes grow with the GPUs: as in Dion's code, matrices are padded to batches of {owners}."]
+    """Return a warning if the plan sends the all-zero matrices that pad its stacks."""
+    summary = plan.ledger.summarize_padding() if plan.scenario.mesh.exchange_options.sends_padding else {}
+    return [f"{note}." for note in describe_padding_share(summary)]
 
 
 def describe_rejections(reasons: Mapping[str, Mapping[str, Any]]) -> list[str]:

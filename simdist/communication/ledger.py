@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import repeat
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
@@ -48,7 +48,8 @@ class LedgerEntry:
         workers: the sender and receiver of a message, or the workers of one process group; empty if the entry covers
             all groups of the axis.
         plans: the collective algorithm of each group.
-        root: source rank of a broadcast.
+        root: source rank of a broadcast, or the last owner.
+        padding: the share of the bytes that is all-zero matrices.
     """
 
     op: str
@@ -62,10 +63,11 @@ class LedgerEntry:
     sent_bytes_total: int
     codec: str
     plan: str
-    # The remaining fields are needed only for routing and are neither stored nor hashed.
+    # The remaining fields are neither stored nor hashed.
     workers: tuple[int, ...] = field(default=(), compare=False, repr=False)
     plans: Sequence[Plan] = field(default=(), compare=False, repr=False)
     root: int = field(default=0, compare=False, repr=False)
+    padding: float = field(default=0.0, compare=False, repr=False)
 
     @property
     def routing_key(self) -> tuple[object, ...]:
@@ -135,6 +137,7 @@ class Ledger:
             workers,
             plans,
             op.root,
+            op.padding,
         )
 
     @staticmethod
@@ -241,6 +244,14 @@ class Ledger:
             groups[key] = entry, rows + (groups[key][1] if key in groups else 0)
         return list(groups.values())
 
+    def summarize_padding(self, occurrences: Callable[[int], int] | None = None) -> dict[str, float]:
+        """Return a summary's ``padding_share``, if the bytes of :meth:`count_entries` include all-zero matrices."""
+        entries = self.count_entries(occurrences)
+        # Steps that an earlier release recorded have no shares, and take those of the equal entries of later steps.
+        shares = {entry: entry.padding for entry, _ in entries if entry.padding}
+        padding = shares and sum(rows * entry.sent_bytes_total * shares.get(entry, 0.0) for entry, rows in entries)
+        return {"padding_share": padding / sum(n * entry.sent_bytes_total for entry, n in entries)} if padding else {}
+
     def iter_rows(self) -> Iterator[tuple[int, LedgerEntry, tuple[float, float]]]:
         """Yield the training step, the log entry and the (start, end) seconds of each collective or message."""
         for step, entries, times in self._parts:
@@ -284,3 +295,9 @@ class Ledger:
                 lines = [b"", *map(texts.__getitem__, map(id, entries))]
             digest.update(str(step).encode().join(lines))  # each line starts with its step
         return digest.hexdigest()
+
+
+def describe_padding_share(summary: Mapping[str, Any]) -> list[str]:
+    """Return a note if a run's ``summary`` says that some of its bytes are padding."""
+    share = summary.get("padding_share")
+    return [f"{share:.1%} of the bytes are all-zero matrices that pad stacks; see mesh.send_padding"] if share else []

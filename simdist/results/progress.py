@@ -15,6 +15,7 @@ from rich.progress import Progress as Bar
 from rich.table import Column, Table
 from rich.text import Text
 
+from simdist.communication.ledger import describe_padding_share
 from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.units import format_size, format_time
 
@@ -150,6 +151,8 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     per_step = format_size(total / max(1, summary["steps"]))
     table.add_row("total bytes", f"{per_step} per step, all workers ({format_size(total)} in the run)")
     table.add_row("bytes per worker", f"{format_size(summary['sent_bytes_per_worker_per_step'])} per step")
+    for note in describe_padding_share(summary):
+        table.add_row("padding", note)
     table.add_row("parameters sha256", str(summary["params_sha256"])[:16])
     table.add_row("ledger sha256", str(summary["ledger_sha256"])[:16])
     Console(markup=False, emoji=False).print(table)

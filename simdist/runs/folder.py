@@ -45,6 +45,7 @@ def summarize_run(
         "simulated_seconds": rows[-1]["simulated_seconds"] if rows else 0.0,
         **mean_times({name: [row[name] for row in rows] for name in STEP_TIME_COLUMNS}),
         "bottleneck_bytes_per_step": slow_links.count_per_step(ledger.count_transfers(), steps),
+        **ledger.summarize_padding(),
         "ledger_sha256": ledger.sha256(),
         **recorder.revisions,
     }

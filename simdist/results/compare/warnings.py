@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from simdist.communication.ledger import describe_padding_share
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.grouping import group_by
@@ -69,6 +70,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
             "No single version of the code reproduces these results."
         )
     messages += describe_mesh_changes(trained)
+    messages += _attribute_notes({run: describe_padding_share(run.summary) for run in runs})
     if sizes := [(run, size) for run in trained if (size := read_mean_batch_size(run)) is not None]:
         totals = [f"{run.label} ({size * run.steps['step'][-1]:,.0f} examples)" for run, size in sizes]
         messages.append(

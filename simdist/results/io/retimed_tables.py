@@ -103,6 +103,7 @@ class LedgerTable:
     """
 
     def __init__(self, ledger: Ledger, repetition: Repetition | None = None) -> None:
+        self.padding = ledger.summarize_padding(repetition.count_occurrences if repetition else None)
         steps, entries, indices = ledger.index_rows()
         rows = np.array(indices, dtype=np.intp)
         numbers: dict[str, NDArray[Any]] = {"step": np.array(steps, dtype=np.int64)}

@@ -117,6 +117,7 @@ class Summary(FileSchema):
     simulated_seconds: Amount = 0.0
     sent_bytes_total: Annotated[int, Field(ge=0, le=10**30)] = 0
     sent_bytes_per_worker_per_step: Amount = 0.0
+    padding_share: Amount = 0.0
     bottleneck_bytes_per_step: Amount | None = None
     compute_seconds_per_step: Amount | None = None
     exposed_comm_seconds_per_step: Amount | None = None

@@ -74,6 +74,7 @@ class ReplayResult:
             "bottleneck_bytes_per_step": self.count_link_bytes(),
             "sent_bytes_total": int(self.columns["sent_bytes_total"][-1]),
             "sent_bytes_per_worker_per_step": sum(sent) / len(sent),
+            **self.table.padding,
             "ledger_sha256": self.sha256,
             **self.headline,
         }
