@@ -245,18 +245,19 @@ def _start_with_owners(
     """Start a collective that transfers only the chunks of ``owners``. The other chunks of its output are zero."""
     size = request.axis.size
     rank = dist.get_rank(group)
+    options: dict[str, Any] = {"group": group, "async_op": True}
     roots = [dist.get_global_rank(group, index) for index in range(owners.ranks)]
     if isinstance(request, ReduceScatter):
         sums = x[: owners.ranks].clone(memory_format=torch.contiguous_format)
-        works = [dist.reduce(part, root, group=group, async_op=True) for part, root in zip(sums, roots, strict=True)]
+        works = [dist.reduce(part, root, **options) for part, root in zip(sums, roots, strict=True)]
         return works, sums[rank] if rank < owners.ranks else x.new_zeros(x.shape[1:])
     if isinstance(request, AllGather):
         out = x.new_zeros((size, *x.shape))
         out[: owners.ranks] = x
-        return [dist.broadcast(out[index], root, group, async_op=True) for index, root in enumerate(roots)], out
+        return [dist.broadcast(out[index], root, **options) for index, root in enumerate(roots)], out
     with_owners = [int(index < owners.ranks) for index in range(size)]
     with_all = [with_owners[rank]] * size
     sent, received = (with_all, with_owners) if owners.send else (with_owners, with_all)
     out = x.new_zeros(x.shape)
     chunks = x[: sum(sent)].contiguous()
-    return [dist.all_to_all_single(out[: sum(received)], chunks, received, sent, group, async_op=True)], out
+    return [dist.all_to_all_single(out[: sum(received)], chunks, received, sent, **options)], out

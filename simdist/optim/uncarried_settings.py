@@ -24,7 +24,7 @@ UNCARRIED = {
     "mesh.sharding": "the optimizer follows the model's sharding",
     "mesh.shard_dim": "only rows may be sharded",
     "mesh.matrix_batches": "matrices of equal shape are updated together",
-    "mesh.send_padding": "the optimizer sends no padding between replicas",
+    "mesh.send_padding": "the optimizer sends no padding",
     "wire.params": _BY_FSDP,
     "wire.vectors": "vectors are sent like other gradients",
     "wire.activations": _BY_SCRIPT,

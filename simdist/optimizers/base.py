@@ -158,7 +158,8 @@ class Rule(Settings, ABC):
     def multiple(self, mesh: MeshShape) -> int:
         """Return k such that each batch of same-shape parameters is padded to a multiple of k with all-zero tensors.
 
-        For example, k is 8 if 8 ranks must each get equally many matrices.
+        For example, k is 8 if 8 ranks must each get equally many matrices. The padding is sent and counted if
+        :meth:`update` passes it to a collective of ``worker.mesh``.
         """
         return 1
 

@@ -26,7 +26,8 @@ class Dion(LowRankOptimizer):
     when replicas exchange gradients. Set ``left_side: columns`` to get the same result on every mesh.
 
     Bytes: At rank r, ``2 (F-1)/F n r`` elements and ``2 (F-1)/F r`` scalars over F shards. If ``(m + n) r < m n``, R
-    replicas average the factors in place of the gradient, which takes ``2 (R-1)/R (m + n) r / F`` elements.
+    replicas average the factors in place of the gradient, which takes ``2 (R-1)/R (m + n) r / F`` elements. That adds
+    ``(F-1)/F^2 n r`` elements over the shards if F does not divide the number of matrices of this shape.
 
     Deviations: Set ``rank`` or ``rank_fraction``; microsoft/dion defaults to full rank. It orthonormalizes with
     ``left_factor: rcqr``. The default here, Householder QR, gives the same update and is cheaper on small matrices.

@@ -15,7 +15,7 @@ By default, an update has these steps. ``scale`` multiplies the learning rate, a
 
 1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
 2. ``P = M^T V``, ``[c, n, r]``. In :func:`compute_left_factor`.
-   **Reduce-scatter over shards** of the partial products ``[c, n, r]``; each worker then owns c / F matrices.
+   **Reduce-scatter over shards** of the partial products ``[c, n, r]``; each worker then owns up to ceil(c / F).
    **All-reduce (mean) over replicas** of the owned P, ``[c / F, n, r]``.
 3. ``U = orth(P)``, by each owner. In :func:`simdist.optimizers.low_rank.left_factor.make_left_factor`.
    **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :func:`compute_left_factor`.

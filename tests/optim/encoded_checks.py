@@ -53,10 +53,13 @@ CASES = {
     "gathered": {"wire": {"factors": "topk(fraction=0.9)"}, "compression": "geometric_median"},
     "variable": {"wire": {"factors": "threshold(relative=0.1)"}},
     "summed": {"wire": {"factors": "randk(fraction=0.9, values=fp64)"}},
+    "owners": {"orthonormalization": "all_to_all"},
     "casts": {"wire": {"grads": "bf16", "factors": "bf16"}},
 }
 #: A scenario would also apply wire.grads to FSDP's reduce-scatter.
 RUNS = [(name, shards) for name in CASES for shards in (1, 2) if (name, shards) != ("casts", 2)]
+#: Without replicas, three of the four shards own no matrix.
+RUNS += [(name, 4) for name in ("variable", "summed", "owners")]
 
 
 def make_model():
@@ -74,17 +77,25 @@ def count_bytes(record):
     """Make each collective call ``record(group, bytes that a rank sends for it on a ring)``."""
 
     def wrap(collective, share):
-        def counted(*tensors, group=None, **options):
-            if tensors:
+        def counted(*arguments, group=None, **options):
+            if tensors := [x for x in arguments if isinstance(x, torch.Tensor)]:
                 record(group, share(dist.get_world_size(group)) * tensors[-1].nbytes)
-            return collective(*tensors, group=group, **options)
+            return collective(*arguments, group=group, **options)
 
         return counted
+
+    def all_to_all(out, x, received=None, sent=None, *, group, collective=dist.all_to_all_single, **options):
+        kept = sent is None or sent[dist.get_rank(group)]
+        record(group, x.nbytes - (x[0].nbytes if kept else 0))
+        return collective(out, x, received, sent, group=group, **options)
+
+    dist.all_to_all_single = all_to_all
 
     shares = {
         "all_reduce": lambda n: 2 * (n - 1) / n,
         "all_gather_single all_gather_into_tensor": lambda n: n - 1,
-        "reduce_scatter_single reduce_scatter_tensor all_to_all_single": lambda n: (n - 1) / n,
+        "reduce_scatter_single reduce_scatter_tensor": lambda n: (n - 1) / n,
+        "reduce broadcast": lambda n: (n - 1) / n,  # the mean over the ranks
     }
     for names, share in shares.items():
         for name in set(names.split()).intersection(vars(dist)):
@@ -126,8 +137,12 @@ def main(folder):
     dist.init_process_group("gloo")
     sent = []
     count_bytes(lambda group, size: sent.append(size))
-    meshes = {1: None, 2: init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))}
-    found = {(name, shards): train(CASES[name], meshes[shards], sent, folder / name) for name, shards in RUNS}
+    meshes = {1: None}
+    for shards in (2, 4):
+        meshes[shards] = init_device_mesh("cpu", (4 // shards, shards), mesh_dim_names=("replicate", "shard"))
+    found = {
+        (name, shards): train(CASES[name], meshes[shards], sent, folder / f"{name}{shards}") for name, shards in RUNS
+    }
     optimizer = OrthDion(make_model(), replicas=dist.group.WORLD, compression="error_feedback", **SETTINGS)
     states = [optimizer.state_dict(), optimizer.merged_state_dict()]
     dist.broadcast_object_list(states)

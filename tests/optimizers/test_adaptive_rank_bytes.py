@@ -43,7 +43,7 @@ def ring(k: int) -> float:
 def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int], count: int, k: int) -> float:
     """Bytes of one step of a stack of ``count`` matrices at width k, from the rules' docstrings."""
     (m, n), f, r = shape, mesh.shards, mesh.replicas
-    c, rows = ceil(count / mesh.owners) * mesh.owners, ceil(m / f)
+    rows = ceil(m / f)
     factors = r > 1 and rule.replica_sync == "factors"
     modes, limited = isinstance(rule, AdaDionV3), isinstance(rule, AdaDionV3) and rule.buffer_limit is not None
     # numbers that all shards sum: the right factor's, the quality control's, the modes', the limit's
@@ -53,20 +53,19 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     if getattr(rule, "orthonormalization", "") == "all_to_all":
         sent += 2 * ring(f) * rows * k * FACTORS
     sent += 2 * ring(f) * n * k * FACTORS
-    # Only the real matrices cross between replicas.
     crossing = 0.0
     if f == 1:
         crossing = (2 * ring(r) * (m + n) if factors else ring(r) * n) * k * FACTORS
         if factors:  # the replicas divide the elements of P evenly
             crossing += 2 * ring(r) * (-count * n * k % r) / count * FACTORS
     elif factors:
-        piece = n * k / f if c == count else ceil(n * k / f)
+        piece = n * k / f if count % f == 0 else ceil(n * k / f)
         crossing = 2 * ring(r) * (piece + rows * k) * FACTORS
-        if c > count:  # slices are reduce-scattered in place of the padded stack, and then sent to the owners
-            sent += ring(f) * (count / c * f * piece + piece - n * k) * FACTORS
+        if count % f:  # slices are reduce-scattered in place of whole matrices, and then sent to the owners
+            sent += ring(f) * (f * piece + piece - n * k) * FACTORS
     if factors:
         crossing += 2 * ring(r) * (rows * k * modes * FACTORS + per_matrix * STATISTICS)
-    return c * sent + count * crossing
+    return count * (sent + crossing)
 
 
 @pytest.mark.cover(1)

@@ -109,8 +109,9 @@ def test_labels_say_what_travels() -> None:
     assert [(t.op, t.axis, t.tensor, t.wire) for t in mine] == [
         ("ReduceScatter", "shards", f"{title}:P", "factors"),
         ("Reduce", "replicas", f"{title}:P", "factors"),
-        ("AllToAll", "shards", f"{title}:P", "factors"),
-        ("AllGather", "shards", f"{title}:P", "factors"),
+        # Both shards own a first matrix, and only one owns a second.
+        *2 * [("AllToAll", "shards", f"{title}:P", "factors")],
+        *2 * [("AllGather", "shards", f"{title}:P", "factors")],
         ("Reduce", "replicas", f"{title}:W", "factors"),
         ("Reduce", "shards", f"{title}:gram", "statistics"),
     ]

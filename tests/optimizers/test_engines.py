@@ -28,6 +28,7 @@ from simdist.optimizers import (
     Rule,
     Signum,
 )
+from simdist.program.transfer_labels import OWNER_OPS
 from tests.engines.asked import Asked, wired
 from tests.optimizers.harness import (
     MESHES,
@@ -113,7 +114,8 @@ class Real(Driver):
                 assert isinstance(op, CollectiveOp)
                 numbers = op.payload_bytes // self.width
                 size = mesh.size(op.axis)
-                outcome.transfers.append(Transfer(OPS[op.op], op.axis, size, op.purpose, op.tensor, "", numbers))
+                kind = OPS[OWNER_OPS[op.op][0] if op.op in OWNER_OPS else op.op]
+                outcome.transfers.append(Transfer(kind, op.axis, size, op.purpose, op.tensor, "", numbers))
         return outcome
 
 

@@ -103,7 +103,7 @@ def test_sends_what_muon_sends_and_the_norms(mesh: MeshShape, variant: str, resc
         train(Cohort(), mesh, r, PARAMETERS, random_gradient(PARAMETERS), steps=1).sent(**width)
         for r in (rule, Muon(lr=0.1))
     )
-    matrices = 4 + 4  # three of one shape and one of another, with dummies for four owners
+    matrices = 3 + 1  # of two shapes
     assert got - muon == 2 * (mesh.shards - 1) / mesh.shards * numbers * 4 * matrices
 
 

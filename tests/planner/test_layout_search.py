@@ -188,7 +188,7 @@ def test_slow_link_bytes_grow_neither_with_the_site_nor_with_accumulation(candid
     assert not describe_factor_padding(large)
     if ("optimizer", "replicas") in large.sent:
         padded = estimate(64, {"mesh.send_padding": True})
-        assert (padded.bottleneck_bytes_per_step > 1.05 * least) == bool(describe_factor_padding(padded))
+        assert (sum(padded.sent.values()) > sum(large.sent.values())) == bool(describe_factor_padding(padded))
 
 
 @pytest.mark.parametrize(

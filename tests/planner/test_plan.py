@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from math import ceil, prod
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -141,16 +141,14 @@ def matrices() -> dict[tuple[int, int], int]:
     return found
 
 
-def dealt(count: int, owners: int) -> int:
-    return ceil(count / owners) * owners
-
-
-def test_dion_bytes_match_the_closed_form() -> None:
-    """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, padding included."""
-    shards, b = 64, 2
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("shards", [256, 64, 8])
+def test_dion_bytes_match_the_closed_form(shards: int) -> None:
+    """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms."""
+    b = 2
     planned = at_8b(shards, optimizer={"name": "dion", "lr": 0.1, "rank_fraction": 0.25})
     expected = sum(
-        dealt(count, shards) * 2 * (shards - 1) * (n * r * b + 4 * r) // shards
+        count * 2 * (shards - 1) * (n * r * b + 4 * r) / shards
         for (m, n), count in matrices().items()
         for r in [min(m, n) // 4]
     )
@@ -158,10 +156,10 @@ def test_dion_bytes_match_the_closed_form() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("form", "share"), [("owner", 2 / 8), ("gather", 1)])
-def test_muon_bytes_match_the_closed_form(form: str, share: float) -> None:
+@pytest.mark.parametrize(("form", "shards", "share"), [("owner", 8, 2 / 8), ("owner", 256, 2 / 256), ("gather", 8, 1)])
+def test_muon_bytes_match_the_closed_form(form: str, shards: int, share: float) -> None:
     """Muon sends 2 (F-1)/F^2 m n b in the owner form and (F-1)/F m n b in the gather form."""
-    shards, b = 8, 2
+    b = 2
     planned = at_8b(shards, optimizer={"name": "muon", "lr": 0.1, "form": form})
     expected = sum(count * m * n * b * share * (shards - 1) / shards for (m, n), count in matrices().items())
     assert planned.sent["optimizer", "shards"] == expected

@@ -19,11 +19,11 @@ on every mesh lets all meshes match one reference implementation. Published unsh
 instead, which ``left_side`` selects. The step then runs on the transposed matrices, and P has m rows.
 
 Step 3 divides the matrices among the FSDP ranks, or among the replicas if there is no sharding. With F shards, N
-replicas, b bytes per factor element and ring(k) = (k-1)/k, each worker sends these bytes per matrix:
+replicas, b bytes per factor element and ring(k) = (k-1)/k, the mean worker sends these bytes per matrix:
 
 - Within an FSDP group: ``2 ring(F) n r b`` to reduce-scatter P and all-gather U, plus the bytes of step 5.
-- Between replicas that average P and W instead of the gradient: ``2 ring(N) (n/F + m/F) r b``. This also holds without
-  sharding, and for any number of matrices (see :mod:`~simdist.optimizers.low_rank.left_factor`).
+- Between replicas that average P and W instead of the gradient: ``2 ring(N) (n/F + m/F) r b``. If F does not divide c,
+  this adds ``ring(F) n r b / F`` within the FSDP group (see :mod:`~simdist.optimizers.low_rank.left_factor`).
 - Between unsharded replicas that all-reduce the gradient: another ``ring(N) n r b`` to all-gather U. If the step runs
   on the transposes, n becomes m. With Dion's default ``left_side``, n becomes max(m, n).
 

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
+from simdist.program.transfer_labels import OWNER_OPS
 from simdist.timing.event.types import DIAGNOSTIC, MeshGroups
 from simdist.timing.graph.step_items import StepItem, StepPosition
 
@@ -275,4 +276,6 @@ def parallel_stream(op: CollectiveOp) -> str:
 
 def communicator_stream(op: CollectiveOp) -> str:
     """Return the stream name for ``op``. Collectives on one mesh axis share a stream and run in order, as in NCCL."""
+    if op.op in OWNER_OPS:  # those of one wave are a group call, although unequal owners keep them from being fused
+        return parallel_stream(op)
     return f"{op.axis}{' (free)' if op.purpose == DIAGNOSTIC else ''}"
