@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 #: The numerics revisions since which replicas, and shards, send no padding.
 _REPLICAS_REVISION = 6
 _SHARDS_REVISION = 8
+#: Where ``environment.json`` keeps the setting of a resumed run, whose revision may have become the current one.
+PADDING_KEY = "former_padding"
 
 
 def find_former_padding(run: Path, scenario: Scenario) -> dict[str, Any]:
@@ -27,6 +29,8 @@ def find_former_padding(run: Path, scenario: Scenario) -> dict[str, Any]:
     environment = read_json_or_empty(run / "environment.json")
     if mesh.send_padding is not None or mesh.exchange_options.sends_padding or not environment:
         return {}
+    if PADDING_KEY in environment:
+        return {"mesh.send_padding": environment[PADDING_KEY]}
     revision = infer_initial_revision(environment)
     if revision < _REPLICAS_REVISION and mesh.replicas > 1:
         return {"mesh.send_padding": True}
@@ -51,5 +55,6 @@ def adopt_padding(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -
 
 
 def _has_old_checkpoints(run: Path) -> bool:
-    is_old = infer_initial_revision(read_json_or_empty(run / "environment.json")) < _SHARDS_REVISION
+    environment = read_json_or_empty(run / "environment.json")
+    is_old = PADDING_KEY in environment or infer_initial_revision(environment) < _SHARDS_REVISION
     return is_old and any(run.glob("checkpoints/*/manifest.json"))

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.compat.padded_runs import find_former_padding, needs_padding
+from simdist.compat.padded_runs import PADDING_KEY, find_former_padding, needs_padding
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
@@ -163,8 +163,9 @@ def resume_locked(
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
         job, simulator = prepare_run(scenario)
-        if needs_padding(folder, scenario, job):
-            scenario = override(scenario, find_former_padding(folder, scenario))
+        if needs_padding(folder, scenario, job) and (padding := find_former_padding(folder, scenario)):
+            scenario = override(scenario, padding)
+            environment = {**environment, PADDING_KEY: scenario.mesh.send_padding}
     task = job.task
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash:

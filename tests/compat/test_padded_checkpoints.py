@@ -96,3 +96,14 @@ def test_run_with_resume_continues_a_stored_job(tmp_path, call):
     steps = simdist.load(folder).steps
     assert list(steps.wall_seconds)[: len(stored)] == stored
     assert list(steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)
+    # A scheduler may repeat the command.
+    status, _, errors = call("run", "job.yaml", "--quiet", "--resume", f"--out={folder}")
+    assert status == 0, errors
+
+
+def test_second_resume_from_the_stored_checkpoint_keeps_the_padding(tmp_path):
+    folder = copy_run(f"{RELEASE}/padded-hsdp", tmp_path)
+    simdist.resume(folder, settings={"steps": 4, "checkpoint.every": None}, progress=False)
+    summary = simdist.resume(folder, settings={"steps": BASE["steps"]}, progress=False).summary
+    assert "mesh_changes" not in summary
+    assert summary["ledger_sha256"] == read_json(FINISHED / "padded-hsdp/summary.json")["ledger_sha256"]

@@ -27,7 +27,7 @@ class OwnerExchange(Plan):
     @classmethod
     def from_plan(cls, plan: Plan, op: str, group: GroupShape) -> OwnerExchange:
         """Return the algorithm that stands in for ``plan``, which was chosen for the even collective ``op``."""
-        rounds = sum(phase.steps for phase in plan.phases(op, 0, group.members, 0))
+        rounds = sum(phase.steps for phase in plan.phases(op, group.members, group.members, 0))
         if op == "all_to_all":
             return cls(even=Direct() if rounds < group.members - 1 else Pairwise())
         if isinstance(plan, MultiChannelRing):
