@@ -34,7 +34,11 @@ def find_former_padding(run: Path, scenario: Scenario) -> dict[str, Any]:
     revision = infer_initial_revision(environment)
     if revision < _REPLICAS_REVISION and mesh.replicas > 1:
         return {"mesh.send_padding": True}
-    return {"mesh.send_padding": "shards"} if revision < _SHARDS_REVISION and mesh.shards > 1 else {}
+    if revision >= _SHARDS_REVISION or mesh.shards == 1:
+        return {}
+    # Those releases stored the number of padding matrices only in the titles of a stack's transfers.
+    programs = [*run.glob("program.json"), *run.glob("checkpoints/*/program.json")]
+    return {"mesh.send_padding": "shards"} if any(b" dummies" in file.read_bytes() for file in programs) else {}
 
 
 def needs_padding(run: Path, scenario: Scenario, job: Job) -> bool:

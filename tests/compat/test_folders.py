@@ -222,7 +222,11 @@ def test_rerun_warns_if_losses_change(cli, release, source):
         losses = simdist.run(source, progress=False).steps.train_loss
     if release != "b096ffa":  # no warning, so the losses must be the stored ones
         assert list(losses) == pytest.approx(list(simdist.load("run").steps.train_loss), rel=1e-5)
-    assert cli("compare run new")["settings"] == {}
+    # The stored run sent padding. A file that was copied out of its folder does not say so.
+    is_copy = source == "copy.yaml"
+    assert cli("compare run new")["settings"] == ({} if is_copy else {"mesh.send_padding": [None, "shards"]})
+    stored, new = (simdist.load(name).summary["sent_bytes_total"] for name in ("run", "new"))
+    assert new < stored if is_copy else new == stored
 
 
 @pytest.mark.slow
