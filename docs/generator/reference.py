@@ -59,8 +59,8 @@ _OPTIMIZERS = f"""# Optimizers
 
 {_NOTICE}
 Select one with `optimizer.name`, or use [a torch optimizer](torch_optimizers.md). Bytes are what one worker sends in a
-step for an m x n matrix, with F shards and R replicas, in addition to the traffic of DDP or FSDP. They are the mean over
-[unequal owners](collectives.md#unequal-owners). An element has the size of `wire.factors`, and a scalar that of
+step for an m x n matrix, with F shards and R replicas, in addition to the traffic of DDP or FSDP. They are the mean
+over [unequal owners](collectives.md#unequal-owners). An element has the size of `wire.factors`, and a scalar that of
 `wire.statistics`."""
 _TORCH = "## Torch optimizers\n\nA [torch class](torch_optimizers.md) takes its own keyword arguments and these:"
 _SCHEDULES = f"""# Schedules

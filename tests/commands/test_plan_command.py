@@ -295,7 +295,7 @@ WIDER: list[tuple[str, Any]] = [("wire.params", "fp32"), ("workload.batch", 2)]
 @pytest.mark.slow
 def test_dummies_of_stacks_are_counted_apart() -> None:
     """12 blocks of GPT-2 have 48 matrices of 768 x 768 and 12 of each other shape; owners are 8."""
-    held = plan(point("gpt2-124m", **{"optimizer.name": "muon"})).memory.held
+    held = plan(point("gpt2-124m", **{"optimizer.name": "muon", "mesh.send_padding": True})).memory.held
     # the embedding's 50,257 rows are 7 short of equal chunks
     assert held["parameters"] == (124_439_808 + 7 * 768) * 4 / 8
     # parameters and momentum of 4 dummies of both shapes of the MLP

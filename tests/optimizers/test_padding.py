@@ -134,6 +134,20 @@ def test_only_the_work_of_owners_is_charged_for_a_full_stack(name):
     assert few == pytest.approx({what: flops if what in by_owners else flops / 4 for what, flops in full.items()})
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [MUON, ORTH_DION, {**ORTH_DION, "orthonormalization": "all_to_all"}], ids=str)
+def test_tensor_parallel_workers_send_no_padding(optimizer):
+    def estimate(depth, sends_padding):
+        mesh = {"mesh.tensor": 4, "mesh.shards": 2, "mesh.send_padding": sends_padding}
+        return simdist.plan("llama3-8b", {"workload.depth": depth, "optimizer": optimizer, **mesh})
+
+    bare = estimate(3, False)
+    padded = estimate(3, True)
+    assert bare.sent["optimizer", "tensor"] == pytest.approx(3 / 8 * estimate(8, False).sent["optimizer", "tensor"])
+    share = 1 - bare.ledger.total_bytes / padded.ledger.total_bytes
+    assert padded.ledger.summarize_padding() == pytest.approx({"padding_share": share})
+
+
 def test_planned_memory_has_padding_only_if_it_is_sent():
     bare, padded = (plan(make_scenario(MUON, 1, 8, 2, **{"mesh.send_padding": sent})) for sent in (None, True))
     assert bare.memory.held["stack_padding"] == 0

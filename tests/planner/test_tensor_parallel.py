@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
-import torch
 
 import simdist
 from simdist.commands.plan_command import write_plan
 from simdist.errors import InputError
-from simdist.optimizers.tensor_slices import TensorSlices
 from simdist.planner.core import RunEstimate, plan
 from simdist.program import MeshShape
 from simdist.scenario import Scenario
@@ -205,15 +202,3 @@ def test_training_is_rejected_before_it_starts(tmp_path):
 def test_a_compressor_that_sees_only_slices_gets_a_note():
     notes = make_plan(2, mesh__replicas=2, compression__replicas="powersgd").notes
     assert any(note.startswith("compression.replicas: each of the 2 ") for note in notes)
-
-
-def test_slices_reach_their_owners_in_equal_padded_parts():
-    class RecordingAxis:
-        size = 4
-
-        async def all_to_all(self, x, **_):
-            self.shape = x.shape
-
-    axis = RecordingAxis()
-    asyncio.run(TensorSlices("owners", (3, 5), 6).exchange(axis, torch.empty(0), "momentum"))
-    assert axis.shape == (4, 2 * 15)

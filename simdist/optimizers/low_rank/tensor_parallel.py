@@ -80,7 +80,8 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
             return chunk
 
         is_encoded = rule.encodes_factors and replicas.size > 1
-        mean = await average_partial_sums(term[:count], 3, [axis], replicas, part, encode if is_encoded else None)
+        inner, outer = (StackAxis(one, len(stack.names), count, worker).axis for one in (axis, replicas))
+        mean = await average_partial_sums(term[:count], 3, [inner], outer, part, encode if is_encoded else None)
         return pad_batch(mean, -3, stack.count)
 
     basis = (await slices.gather_rows(state.basis.to(x.dtype).mT, "V")).mT[..., :rank]
@@ -95,7 +96,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
 
     choice = rule.plan().right
     if choice.orthonormalization == "all_to_all":  # each shard must own equally many matrices
-        w = basis = w.new_empty(len(w) + -len(w) % stack.mesh.shards, stack.rows, rank)
+        w = basis = w.new_empty(slices.sent + -slices.sent % stack.mesh.shards, stack.rows, rank)
     context = FactorContext(choice, StackLayout(stack.shape[0], stack.shape[1], len(w), worker, len(stack.names)))
     right = RIGHT_FACTORS[choice.right_factor]
     await record_compute(worker, "right factor", x.dtype, *right.cost(stack.rows, rank, context))
@@ -103,7 +104,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     # The elementwise update counts the memory traffic of these two.
     await record_compute(worker, "factors", dtype, *[replace(matmul, numbers=0.0)] * 2)
     if rule._should_average_buffers(stack, step + 1):
-        await replicas.mean(x[:count], part="buffer")
+        await StackAxis.over_replicas(stack, worker).mean(x, "buffer")
     return state._replace(step=state.step + 1)
 
 
