@@ -111,21 +111,19 @@ def closed_form(
     owners = shards if shards > 1 else replicas
     for kind, (m, n) in MATRICES.items():
         rows, count = ceil(m / shards), COUNTS[kind]
-        dealt = ceil(count / owners) * owners
         if optimizer in ("muon", "normuon"):
             # Momentum rows go to the owners and updates come back; under DDP only the updates are sent.
-            total["optimizer", "shards"] += shard_axis(2 * dealt * rows * n * factors)
+            total["optimizer", "shards"] += shard_axis(2 * count * rows * n * factors)
             if shards == 1:
                 total["optimizer", "replicas"] += replica_axis(count * m * n * factors)
             if optimizer == "normuon":  # two squared norms of every matrix, by one all-reduce
-                total["optimizer", "shards"] += 2 * shard_axis(2 * dealt * statistics)
+                total["optimizer", "shards"] += 2 * shard_axis(2 * count * statistics)
         elif optimizer in ("muon gather", "orth_dion svd"):
             # whole momenta for everybody; the pairs of an SVD are taken there
-            matrices = count if optimizer == "muon gather" else dealt
-            total["optimizer", "shards"] += shard_axis(matrices * shards * rows * n * factors)
+            total["optimizer", "shards"] += shard_axis(count * shards * rows * n * factors)
         elif optimizer == "dion2":
             # Dion2 with local scope: the selected rows go to the owners and back.
-            total["optimizer", "shards"] += shard_axis(2 * dealt * ceil(0.5 * rows) * n * factors)
+            total["optimizer", "shards"] += shard_axis(2 * count * ceil(0.5 * rows) * n * factors)
             if shards == 1:  # along the shorter side of whole matrices
                 chosen = ceil(0.5 * min(m, n)) * max(m, n)
                 total["optimizer", "replicas"] += replica_axis(count * chosen * factors)
@@ -133,11 +131,11 @@ def closed_form(
             # P is n x r and is scattered to the owners, which return U; W is this worker's rows x r.
             r = rank_of(optimizer)
             synced = factors_sync_replicas(optimizer, (m, n), replicas)
-            is_sliced = synced and count < dealt
+            is_sliced = synced and count % owners
             piece = ceil(n * r / shards)
             # Shards that own unequally many each average a slice of every P, which an all-to-all then moves.
-            scattered = (count * shards + dealt) * piece if is_sliced else dealt * n * r
-            total["optimizer", "shards"] += shard_axis((scattered + dealt * n * r) * factors)
+            scattered = (count * shards + count) * piece if is_sliced else count * n * r
+            total["optimizer", "shards"] += shard_axis((scattered + count * n * r) * factors)
             # r norms, or an r x r Gram matrix per pass (block_qr with blocks of one: a number per column and pass)
             numbers = {
                 "dion": r,
@@ -147,9 +145,9 @@ def closed_form(
                 "orth_dion block": 2 * r,
             }
             if optimizer == "orth_dion all to all":
-                total["optimizer", "shards"] += 2 * shard_axis(dealt * rows * r * factors)
+                total["optimizer", "shards"] += 2 * shard_axis(count * rows * r * factors)
             else:
-                total["optimizer", "shards"] += 2 * shard_axis(dealt * numbers.get(optimizer, 2 * r * r) * statistics)
+                total["optimizer", "shards"] += 2 * shard_axis(count * numbers.get(optimizer, 2 * r * r) * statistics)
             if optimizer == "dion averaged" and synced:
                 total["optimizer", "replicas"] += 2 * replica_axis(count * rows * n * factors)
             if shards > 1 and synced:

@@ -9,31 +9,30 @@ from __future__ import annotations
 import numpy as np
 
 from simdist.communication.algorithms.base import GroupShape, Plan
-from simdist.communication.algorithms.channels import build_channel_rings, split_chunks_by_channel
+from simdist.communication.algorithms.channels import split_chunks_by_channel
 from simdist.communication.algorithms.direct import Direct
 from simdist.communication.algorithms.pairwise import Pairwise
 from simdist.communication.algorithms.patterns import merge_concurrent_phases, ring_all_gather, ring_reduce_scatter
 from simdist.communication.algorithms.pipelining import Stream
-from simdist.communication.algorithms.ring import MultiChannelRing
+from simdist.communication.algorithms.ring import MultiChannelRing, Ring
 from simdist.communication.algorithms.transfers import Moves, Phase, chunk_offsets
 from simdist.program.transfer_labels import OWNER_OPS
 
 
 class OwnerExchange(Plan):
-    """The algorithm ``even``, with chunks only for the owners."""
+    """The algorithm ``even`` (a ring, pairwise or direct), with chunks only for the owners."""
 
-    even: MultiChannelRing | Pairwise | Direct
+    even: Plan
 
     @classmethod
     def from_plan(cls, plan: Plan, op: str, group: GroupShape) -> OwnerExchange:
         """Return the algorithm that stands in for ``plan``, which was chosen for the even collective ``op``."""
+        if type(plan) is Ring or isinstance(plan, MultiChannelRing):
+            return cls(even=plan)
         rounds = sum(phase.steps for phase in plan.phases(op, group.members, group.members, 0))
         if op == "all_to_all":
             return cls(even=Direct() if rounds < group.members - 1 else Pairwise())
-        if isinstance(plan, MultiChannelRing):
-            return cls(even=plan)
-        # The ring is pipelined, because each round would otherwise take as long as if all ranks had a chunk.
-        return cls(even=Direct() if rounds == 1 else MultiChannelRing(servers=group.servers, cards=group.cards))
+        return cls(even=Direct() if rounds == 1 else Ring().on(group))
 
     @property
     def name(self) -> str:  # type: ignore[override]
@@ -41,13 +40,18 @@ class OwnerExchange(Plan):
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:
         cut = np.pad(chunk_offsets(payload_bytes, root + 1), (0, members - root - 1), mode="edge")
-        owners_send = OWNER_OPS[op][1]
-        if isinstance(self.even, MultiChannelRing):
-            rings = build_channel_rings(members, self.even.servers, self.even.cards)
+        even_op, owners_send = OWNER_OPS[op]
+        if isinstance(self.even, Ring) and even_op != "all_to_all":
+            rings = self.even._orders(members)
             pattern = ring_all_gather if owners_send else ring_reduce_scatter
             parts = zip(rings, *split_chunks_by_channel(cut, len(rings)), strict=True)
-            return (merge_concurrent_phases([pattern(ranks, low[ranks], high[ranks]) for ranks, low, high in parts]),)
-        offsets = np.arange(1, members).reshape((-1, 1) if isinstance(self.even, Pairwise) else (1, -1))
+            whole = merge_concurrent_phases([pattern(ranks, low[ranks], high[ranks]) for ranks, low, high in parts])
+            # Chunks are pipelined, because each round would otherwise take as long as if all ranks had one.
+            [(source, target, size)] = whole.sum_messages()
+            slices = Moves(source, target, 0 * size, size // (members - 1))
+            last = slices._replace(start=(members - 2) * slices.stop, stop=size)
+            return Phase(members - 2, lambda _: slices, alike=True), Phase(1, lambda _: last)
+        offsets = np.arange(1, members).reshape((1, -1) if isinstance(self.even, Direct) else (-1, 1))
 
         def exchange(step: int) -> Moves:
             owner, offset = (grid.ravel() for grid in np.meshgrid(np.arange(root + 1), offsets[step]))
@@ -58,10 +62,11 @@ class OwnerExchange(Plan):
 
     def sent(self, op: str, payload_bytes: int, members: int, root: int = 0) -> tuple[int, ...]:
         sent = np.zeros(members, dtype=np.int64)
-        for source, _, size in self.phases(op, payload_bytes, members, root)[0].sum_messages():
-            np.add.at(sent, source, size)
+        for phase in self.phases(op, payload_bytes, members, root):
+            for source, _, size in phase.sum_messages():
+                np.add.at(sent, source, size)
         return tuple(sent.tolist())
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
-        # The busiest link of a ring carries the whole payload, instead of all chunks but one.
+        # The busiest link of a server's rings carries the whole payload, instead of all chunks but one.
         return self.even.stream(OWNER_OPS[op][0], -(-payload_bytes * members // (members - 1)), members, 0)

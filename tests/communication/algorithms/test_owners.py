@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from simdist.communication.algorithms import Bruck, Direct, GroupShape, Ring
+from simdist.communication.algorithms import Bruck, Direct, GroupShape, HalvingDoubling, Ring
 from simdist.communication.algorithms.owners import OwnerExchange
 from simdist.program.transfer_labels import OWNER_OPS
 
@@ -33,7 +33,8 @@ def test_each_rank_sends_and_receives_only_the_chunks_of_owners(op, chosen):
 @pytest.mark.parametrize(
     ("chosen", "even", "name"),
     [
-        (Ring(), "all_to_all", "pairwise"),
+        (Ring(), "all_to_all", "ring"),
+        (HalvingDoubling(), "all_to_all", "pairwise"),
         (Bruck(), "all_to_all", "direct"),
         (Bruck(), "all_gather", "ring"),
         (Direct(), "all_gather", "direct"),

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from simdist.communication.algorithms import collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
 from simdist.network import Network, Star, Topology
+from simdist.program.transfer_labels import OWNER_OPS
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.graph.flow_replay import FlowReplay
@@ -184,9 +185,11 @@ def test_one_communicator_at_a_time_needs_no_replay(setup: str, monkeypatch: pyt
     mesh = SETUPS[setup].mesh
     compute = ComputeModel(FLOPS_PER_SECOND, (1.0,) * 4)
     monkeypatch.setattr(FlowReplay, "run", lambda *_: pytest.fail("was replayed"))
+    # A collective with unequal owners runs beside the other stacks' collective, and competes with it for the links.
+    step = tuple(tuple(op for op in wave if getattr(op, "op", "") not in OWNER_OPS) for wave in recorded(setup))
     for policy in POLICIES.values():
         if suits(policy, mesh):
-            StepSimulator(Star().network(4), mesh, collectives_named("ring"), compute, policy).simulate(recorded(setup))
+            StepSimulator(Star().network(4), mesh, collectives_named("ring"), compute, policy).simulate(step)
 
 
 def test_communicators_that_meet_on_a_link_are_replayed(monkeypatch: pytest.MonkeyPatch) -> None:
