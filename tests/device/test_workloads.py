@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from simdist.engines.checkpoint_state import load_plain_data
 from simdist.engines.cohort.chunked_collective_inputs import scale_budget
 from simdist.engines.event.checkpoint_state import SavedEventBlock, SavedWorker
 from simdist.errors import InputError
@@ -120,7 +121,8 @@ def test_a_ray_driver_uses_its_device_only_for_a_model_that_needs_it(on_device):
 def reload_event_checkpoint():
     state = {"weights": torch.ones(2, device=get_device()), "generator": torch.Generator().get_state()}
     data = SavedEventBlock([SavedWorker(0, 1, state, [], 0)], {}).to_bytes()
-    return {name: x.is_cpu for name, x in SavedEventBlock.from_bytes(data, get_device()).workers[0].state.items()}
+    block = SavedEventBlock.from_plain(load_plain_data(data, get_device()), get_device())
+    return {name: x.is_cpu for name, x in block.workers[0].state.items()}
 
 
 def test_a_checkpoint_leaves_host_tensors_on_the_host(on_device):

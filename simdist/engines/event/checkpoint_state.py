@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import Payload
-from simdist.engines.checkpoint_state import Archive, load_plain_data, move_cpu_checkpoint
+from simdist.engines.checkpoint_state import move_cpu_checkpoint
 from simdist.errors import InputError, ProgramError
 from simdist.program.requests import Message
-from simdist.program.state_serialization import CPU, PlainData
+from simdist.program.state_serialization import PlainData
 from simdist.program.transfer_labels import Wire
 from simdist.timing.event.types import OpPosition
 
@@ -83,15 +83,6 @@ class SavedEventBlock:
         file = io.BytesIO()
         torch.save({"events": workers, "letters": letters}, file)
         return file.getvalue()
-
-    @classmethod
-    def from_bytes(cls, data: Archive, device: torch.device = CPU) -> SavedEventBlock:
-        """Load the workers and messages that :meth:`to_bytes` serialized, for a run on ``device``.
-
-        Raises:
-            InputError: If ``data`` was not written by :meth:`to_bytes`.
-        """
-        return cls.from_plain(load_plain_data(data, device), device)
 
     @classmethod
     def from_plain(cls, saved: Any, device: torch.device) -> SavedEventBlock:
