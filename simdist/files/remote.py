@@ -90,7 +90,6 @@ class UrlFolder:
         root: the folder's path within ``store``.
     """
 
-    url: str
     store: AbstractFileSystem
     root: str
 
@@ -189,7 +188,7 @@ def open_url_folder(url: str, below: str = ".") -> UrlFolder:
         raise InputError(
             f"got the URL {url!r}, which names no folder; expected one, such as {join_url(url, 'results')!r}"
         )
-    return UrlFolder(url, store, root if below == "." else f"{root}/{below}")
+    return UrlFolder(store, root if below == "." else f"{root}/{below}")
 
 
 @contextmanager

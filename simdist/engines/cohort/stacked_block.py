@@ -66,7 +66,6 @@ class StackedBlockResolver(Resolver):
 
     def __init__(self, mesh: MeshShape, wiring: WireCodecs, exchange: Exchange) -> None:
         self.exchange = exchange
-        self.wiring = wiring
         self.local = exchange.blocks[exchange.me]
         self.shape = block_submesh(mesh, self.local)
         self.inside = StackedResolver(self.shape, wiring)

@@ -395,6 +395,6 @@ class EventClock(GraphExecutor):
             decoding = running.graph.dependents[number][0]  # every wave with a receive ends in a decode task
             device = self._compute.get_worker_model(waiting.worker)
             running.seconds[decoding] += device.coding_seconds((sent.decode,)) * waiting.slowness
-        self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
+        self.events.append(Event(op, "receive", (place,), start, self.now, step=waiting.step))
         waiting.answer(place, source)
         self._end(place.worker, number, start)

@@ -184,7 +184,7 @@ class DetachedCollectives:
         for item, op in enumerate(transfer.ops):
             places = tuple(transfer.places[worker][item] for worker in transfer.group)
             end, turn = self._carrier.now, transfer.turn + item
-            self._on_event(Event(op, "collective", places, start, end, None, turn, plan, transfer.step, detached=True))
+            self._on_event(Event(op, "collective", places, start, end, turn, plan, transfer.step, detached=True))
         for worker in transfer.group:
             self._queues[worker].remove(transfer)
         for worker in transfer.group:

@@ -37,7 +37,6 @@ class Event:
         places: position of the operation in each issuing worker's program; in group rank order for a collective.
         start: start time; for a collective, the time at which its last rank issued it.
         end: end time; for a send, the delivery time.
-        message: for a receive, the position of the matched send.
         turn: for a collective, the number of collectives that its ranks issued earlier on the same mesh axis.
         plan: for a collective, the algorithm that executed it.
         step: the training step in which the first worker in ``places`` issued the operation.
@@ -50,7 +49,6 @@ class Event:
     places: tuple[OpPosition, ...]
     start: float
     end: float
-    message: OpPosition | None = None
     turn: int = 0
     plan: Plan | None = None
     step: int = 1
