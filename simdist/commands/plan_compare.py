@@ -64,6 +64,7 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
 from simdist.results.reporting.template_loader import load_template
+from simdist.results.summary_tables.base import format_short
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
@@ -402,7 +403,7 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
         table.add_row(
             _name_row(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
-            *([] if tokens is None else [_format_days(plan.count_days(tokens))]),
+            *([] if tokens is None else [format_short(plan.count_days(tokens))]),
             *([] if factor is None else [f"{factor:.2f}x" if factor >= 0.01 else "<0.01x"]),
             f"{plan.utilisation:.1%}",
             round_size(plan.bottleneck_bytes_per_step),
@@ -432,10 +433,6 @@ def _describe_target(method: RankedMethod) -> str:
 def _format_setting(key: str, value: float) -> str:
     name = key.rpartition(".")[2]
     return f"rank 1/{1 / value:g}" if isinstance(value, float) else f"{name} {value}"
-
-
-def _format_days(days: float) -> str:
-    return f"{days:,.0f}" if days >= 100 else f"{days:.3g}"
 
 
 def _list_published_losses(ranking: Ranking) -> list[str]:
