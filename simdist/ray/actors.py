@@ -64,9 +64,9 @@ class WorkerFailure:
         self.message, self.is_unexpected = describe_error(error), not isinstance(error, SimdistError)
         self.kind = type(error.with_message(self.message)) if isinstance(error, SimdistError) else ProgramError
 
-    def reraise(self, actor: int | None = None) -> None:
+    def reraise(self, actor: int) -> None:
         """Raise the error on the driver. An exception in user code names its actor, whose node may be the cause."""
-        if self.is_unexpected and actor is not None:
+        if self.is_unexpected:
             raise self.kind(f"a worker of Ray actor {actor} raised {self.message}")
         raise self.kind(self.message)
 
