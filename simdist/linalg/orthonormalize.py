@@ -163,9 +163,10 @@ def factorize_gram(
     )
     above_noise = squares > min_square
     weight = torch.where(above_noise, squares, torch.ones_like(squares)).rsqrt() * above_noise
-    scaled = weight.unsqueeze(-1) * gram * weight.unsqueeze(-2)
+    scaled = (weight.unsqueeze(-1) * gram).mul_(weight.unsqueeze(-2))
+    del gram, squares
     # Dropped columns become unit vectors, so they neither break the factorization nor affect the other columns.
-    scaled = scaled + torch.diag_embed((~above_noise).double())
+    scaled += torch.diag_embed((~above_noise).double())
     # A pivot is the squared sine of the angle between a column and the span of the earlier columns. Pivots below this
     # tolerance are rounding error. The worst-case bound, r times the precision, would reject every column of a bfloat16
     # Gram matrix for r >= 128.

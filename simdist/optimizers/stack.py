@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -88,10 +89,11 @@ class Stack:
         against those of ``like``, ``[..., matrices, rows, cols]``. Extra matrices that only pad the batch get zeros. If
         ranks hold different matrices (e.g. experts), the result covers only the matrices of ``worker``.
         """
-        names = [key for key in self.keys if key is not None]
+        values = ((index, make(key)) for index, key in enumerate(self.keys) if key is not None)
+        position, first = next(values)
+        stacked = like.new_zeros((len(self.keys), *first.shape))
         # Meta tensors have no values, so one matrix represents all of them.
-        values = [make(names[0])] * len(names) if like.is_meta else [make(name) for name in names]
-        stacked = like.new_zeros((len(self.keys), *values[0].shape))
-        stacked[[index for index, key in enumerate(self.keys) if key is not None]] = torch.stack(values).to(stacked)
+        for index, value in () if like.is_meta else chain([(position, first)], values):
+            stacked[index] = value
         stacked = stacked.reshape((1,) * (like.ndim - 3) + stacked.shape)
-        return worker.dealt(stacked, -1 - values[0].ndim)
+        return worker.dealt(stacked, -1 - first.ndim)

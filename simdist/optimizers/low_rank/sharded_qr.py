@@ -130,6 +130,9 @@ async def gram_qr(
     q = first.solve(w, dtype)
     upper = first.upper
     keep = first.keep
+    # Every shard has these r x r matrices whole, for all stacks at once, so they would set its peak memory.
+    squares = squares.clone()
+    del gram, first
     if second_pass and passes == "auto":
         count = layout.charged * (w.shape[-3] if blocks else 1)
         await record_compute(layout.worker, "right factor", w.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
