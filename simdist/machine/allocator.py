@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import ctypes
 import platform
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 
 #: Parameter numbers of ``mallopt``, from glibc's malloc.h.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -3, -4
 _RETAINING = {_MMAP_MAX: 0, _TRIM_THRESHOLD: -1}
-#: glibc's default number of mappings, its highest mapping threshold, and room for the activations of a small model.
-_USUAL = {_MMAP_MAX: 65536, _MMAP_THRESHOLD: 32 * 2**20, _TRIM_THRESHOLD: 128 * 2**20}
+#: glibc's highest threshold for mapping a buffer instead of taking it from the heap.
+MAX_HEAP_BYTES = 32 * 2**20
+#: glibc's default number of mappings, that threshold, and room for the activations of a small model.
+_USUAL = {_MMAP_MAX: 65536, _MMAP_THRESHOLD: MAX_HEAP_BYTES, _TRIM_THRESHOLD: 128 * 2**20}
+#: Only buffers below 256 KiB come from the heap, where freed ones can stay.
+_FRUGAL = {_MMAP_THRESHOLD: 2**18, _TRIM_THRESHOLD: 2**22}
 
 
 @cache
@@ -24,6 +28,18 @@ def raise_allocator_thresholds() -> None:
     """
     if platform.libc_ver()[0] == "glibc":
         _set_parameters(_USUAL)
+
+
+def lower_allocator_thresholds() -> Callable[[], None]:
+    """Return freed buffers to the kernel at once, so that this process occupies little more than its tensors.
+
+    Returns a function that undoes this. Neither has an effect with another C library.
+    """
+    if platform.libc_ver()[0] != "glibc":
+        return lambda: None
+    raise_allocator_thresholds()  # A first call later would undo this one.
+    _set_parameters(_FRUGAL)
+    return partial(_set_parameters, _USUAL)
 
 
 def _set_parameters(values: dict[int, int]) -> None:

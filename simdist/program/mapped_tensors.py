@@ -1,0 +1,81 @@
+"""Tensors in memory-mapped temporary files, with which a process handles more values than fit in its memory."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import IO
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor
+
+#: Smaller tensors stay in memory.
+MIN_MAPPED_BYTES = 2**17
+_RELEASE_SECONDS = 0.01
+#: Its calls keep the GIL, for which each would otherwise wait again.
+_libc = ctypes.PyDLL(None)
+#: The storage of each mapped tensor, by its address.
+_storages: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
+
+
+def is_mapped(x: Tensor) -> bool:
+    """Return whether ``x`` is a result of :func:`map_to_file`, or a view of one."""
+    return x.layout == torch.strided and x.untyped_storage()._cdata in _storages
+
+
+def map_to_file(x: Tensor) -> Tensor:
+    """Return a copy of ``x`` in an unnamed file, or ``x`` if it is small, not contiguous on the CPU or already mapped.
+
+    It also returns ``x`` if the file cannot be written.
+    """
+    is_dense = x.is_cpu and x.layout == torch.strided and x.is_contiguous()
+    if not is_dense or x.nbytes < MIN_MAPPED_BYTES or is_mapped(x):
+        return x
+    data = map_written_bytes(lambda file: file.write(x.detach().flatten().view(torch.uint8).numpy().data))
+    return x if data is None else data.view(x.dtype).view(x.shape).detach()
+
+
+def map_written_bytes(write: Callable[[IO[bytes]], object]) -> Tensor | None:
+    """Return what ``write(file)`` writes as a mapped uint8 vector, or None if no temporary file can hold it."""
+    try:
+        with tempfile.NamedTemporaryFile() as file:
+            # A full disk raises here, whereas a write through the mapping would kill the process.
+            write(file)
+            file.flush()
+            data = torch.from_file(file.name, shared=True, size=file.tell(), dtype=torch.uint8, device="cpu")
+    except (OSError, RuntimeError):  # torch reports the errors of files as RuntimeError
+        return None
+    storage = data.untyped_storage()
+    _storages[storage._cdata] = storage
+    return data
+
+
+def release_mapped_pages() -> None:
+    """Return the pages of all mapped tensors to the operating system's file cache, which loses no values."""
+    for reference in _storages.valuerefs():
+        if (storage := reference()) is not None:
+            _libc.madvise(ctypes.c_void_p(storage.data_ptr()), ctypes.c_size_t(storage.nbytes()), mmap.MADV_DONTNEED)
+
+
+@contextmanager
+def keep_releasing_pages() -> Iterator[None]:
+    """Call :func:`release_mapped_pages` in the background, while code that is unaware of them reads the tensors."""
+    has_ended = threading.Event()
+
+    def release() -> None:
+        while not has_ended.wait(_RELEASE_SECONDS):
+            release_mapped_pages()
+
+    thread = threading.Thread(target=release, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+        release_mapped_pages()
