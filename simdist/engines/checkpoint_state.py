@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, NamedTuple, cast
+from typing import IO, Any, Literal, NamedTuple, cast
 
 import torch
 
@@ -58,10 +58,13 @@ class SavedBlock:
 
     def to_bytes(self) -> bytes:
         file = io.BytesIO()
+        self.write(file)
+        return file.getvalue()
+
+    def write(self, file: IO[bytes]) -> None:
         first = self.workers.start
         end = self.workers.stop
         torch.save({"workers": [first, end], "form": self.form, "states": self.states}, file)
-        return file.getvalue()
 
     @classmethod
     def from_bytes(cls, data: Archive, device: torch.device = CPU) -> SavedBlock:

@@ -13,7 +13,9 @@ from itertools import zip_longest
 from operator import attrgetter
 from typing import Any, Protocol, get_args
 
+import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups, UnequalCollective
@@ -27,10 +29,12 @@ from simdist.engines.payload_encoding import COLLECTIVE_NAMES
 from simdist.errors import InputError, ProgramError, trap_exit
 from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
-from simdist.program import MeshShape, Worker
+from simdist.program import Axis, MeshShape, Worker
+from simdist.program.offers import UnitChoice
 from simdist.program.program import Donation, Program
 from simdist.program.requests import Collective, Request, Wave
-from simdist.program.state_serialization import find_device, from_plain, to_plain
+from simdist.program.state_serialization import find_device, from_plain, iter_tensors, to_plain
+from simdist.program.transfer_labels import DIAGNOSTIC, cached_label
 
 #: Called after every wave with the step's timing records so far. It may sleep to delay transfers in real time.
 PacingCallback = Callable[[StepOps], None]
@@ -95,12 +99,28 @@ class BlockResolver(Resolver):
         self.local = exchange.blocks[exchange.me]
         self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me, exchange.machines)
         self.memory = BlockMemory(mesh, lambda request: self.wiring.coder(request, self.step))
+        unrecorded = cached_label(DIAGNOSTIC, "", "statistics")
+        self._all_workers = Axis.from_rank("workers", mesh.workers, self.local[0], unrecorded)
+        self._is_recording = True
+        self._is_streaming = False
 
-    def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
+    def resolve(self, waves: Sequence[Any]) -> tuple[list[tuple[Any, ...]], StepOps]:
+        if isinstance(waves[0], UnitChoice):
+            return [(self._choose_unit(waves),)] * len(waves), ()
         self.memory.clear()
+        aligned = self._align_requests(waves)
+        header = self.wave_header(waves[0])
+        # One collective at a time needs more messages, but only its own receive buffers.
+        batches = [[requests] for requests in aligned] if self._is_streaming else [aligned]
+        results = [result for batch in batches for result in self._execute(batch, header)]
+        record = group_by_phase([ops for _, ops in results]) if self._is_recording else ()
+        return [tuple(outputs[i] for outputs, _ in results) for i in range(len(waves))], record
+
+    def _execute(self, batch: Sequence[Any], header: WaveHeader) -> list[tuple[Sequence[Any], Sequence[Any]]]:
+        """Execute ``batch[op][worker]`` in one exchange; return each operation's outputs by worker, and its records."""
         items: list[BlockCollective | UnequalCollective | None] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
-        for requests in self._align_requests(waves):
+        for requests in batch:
             first = requests[0]
             if isinstance(first, COLLECTIVES):
                 part = self.groups.start_by_group(requests, self.wiring.coder(first, self.step))
@@ -111,9 +131,17 @@ class BlockResolver(Resolver):
                 ops.append((describe_local(first),))
         parts = [part for part in items if part]
         sums = [total for part in parts for total in part.sums]
-        arrived = exchange_collectives(self.exchange, parts, self.wave_header(waves[0]), sums)
-        columns = [part.answers(arrived) if part else [None] * len(waves) for part in items]
-        return [tuple(column[i] for column in columns) for i in range(len(waves))], group_by_phase(ops)
+        arrived = exchange_collectives(self.exchange, parts, header, sums)
+        columns = [part.answers(arrived) if part else [None] * len(self.local) for part in items]
+        return list(zip(columns, ops, strict=True))
+
+    def _choose_unit(self, choices: Sequence[UnitChoice]) -> int | None:
+        self._is_streaming = True
+        wishes = [torch.tensor([-1 if choice.wanted is None else choice.wanted], device="cpu") for choice in choices]
+        answers, _ = self.resolve([(self._all_workers.all_gather_request(wish, -1),) for wish in wishes])
+        chosen = min((index for index in answers[0][0].tolist() if index >= 0), default=None)
+        self._is_recording = chosen is None
+        return chosen
 
     def finish(self) -> None:
         self.memory.clear()
@@ -279,7 +307,11 @@ class LockstepBlock:
 
         Raises ProgramError if a state has a type that a checkpoint cannot hold.
         """
-        return SavedBlock(workers, self._form, [to_plain(state) for state in self.states]).to_bytes()
+        return self.export(workers).to_bytes()
+
+    def export(self, workers: range) -> SavedBlock:
+        """Return what :meth:`save` serializes. It shares the tensors of the training states."""
+        return SavedBlock(workers, self._form, [to_plain(state) for state in self.states])
 
     def restore(self, blocks: Sequence[Archive], workers: range, step: int) -> None:
         """Load the training states of this process's ``workers`` (global ranks) from a checkpoint taken after ``step``.
@@ -287,14 +319,18 @@ class LockstepBlock:
         ``blocks`` are the checkpoint's serialized parts; only those with these workers are required. Call :meth:`start`
         first. Raises InputError if the checkpoint belongs to different workers or different training code.
         """
-        saved = select_saved_states(blocks, workers, self._form, find_device(self.states))
+        device = find_device(self.states)
+        # The initial states only provide the structure, so free them before reading.
+        self.states = [from_plain(state, tree_map_only(Tensor, _drop_values, to_plain(state))) for state in self.states]
+        saved = select_saved_states(blocks, workers, self._form, device)
         try:
             self.states = [from_plain(like, plain) for like, plain in zip(self.states, saved, strict=True)]
         except ProgramError as error:
             raise InputError(f"the checkpoint does not fit this program: {error}") from error
         self.completed = step
-        # Restored workers may share tensors, so the next step must not update them in place.
-        self._donation = None
+        # Restored tensors may share memory, and then the next step must not update them in place.
+        addresses = [x.untyped_storage().data_ptr() for x in iter_tensors(self.states) if x.numel() > 1]
+        self._donation = Donation() if len(set(addresses)) == len(addresses) else None
 
     @property
     def _form(self) -> StateForm:
@@ -306,10 +342,23 @@ class LockstepBlock:
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
         """Return each local worker's unsharded parameters by name. Workers simulated as one batch share one dict."""
-        results, _ = self._drive(
+        models, *parts = self.iter_parameters()
+        for part in parts:
+            models = [model | values for model, values in zip(models, part, strict=True)]
+        return models
+
+    def iter_parameters(self) -> Iterator[list[dict[str, Tensor]]]:
+        """Yield :meth:`list_parameters` in parts.
+
+        In place of a tensor, a program may return an async function that gathers it, which is a part of its own.
+        """
+        models, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )
-        return results
+        deferred = dict.fromkeys(name for name, x in (models[0] or {}).items() if callable(x))
+        yield [model and {name: x for name, x in model.items() if name not in deferred} for model in models]
+        for name in deferred:
+            yield [{name: x} for x in self._drive([model.pop(name)() for model in models])[0]]
 
     @trap_exit(ProgramError)
     def _drive(
@@ -349,6 +398,10 @@ class LockstepBlock:
         finally:
             for program in programs:
                 program.close()
+
+
+def _drop_values(x: Tensor) -> Tensor:
+    return x.new_empty((0,) * x.ndim)
 
 
 def to_python_scalar(value: Any) -> Any:

@@ -73,7 +73,7 @@ class StoredBlock:
     name: str
     parts: Sequence[tuple[int, str]]
     files: Mapping[str, FileDigest]
-    contents: Mapping[str, bytes | bytearray] = field(default_factory=dict)
+    contents: Mapping[str, bytes | bytearray | memoryview] = field(default_factory=dict)
 
     def open(self, *, skips_parts: bool = False) -> io.BufferedReader:
         """Return the archive as a seekable file. With ``skips_parts``, it has zeros in place of its parts."""
@@ -188,7 +188,7 @@ def locate_records(archive: IO[bytes]) -> dict[str, range]:
     return records
 
 
-def split_block(folder: Path, number: int, archive: bytes) -> tuple[StoredBlock, dict[str, memoryview]]:
+def split_block(folder: Path, number: int, archive: bytes | memoryview) -> tuple[StoredBlock, dict[str, memoryview]]:
     """Return how the block ``number`` is stored in ``folder``, and the contents of its files. Nothing is written."""
     view = memoryview(archive)
     own = bytearray()
@@ -196,7 +196,10 @@ def split_block(folder: Path, number: int, archive: bytes) -> tuple[StoredBlock,
     parts = []
     files = {}
     contents = {}
-    for record in locate_records(io.BytesIO(archive)).values():
+    whole = StoredBlock(
+        folder, "", (), {"": FileDigest(len(view), "")}, {"": view}
+    )  # unlike BytesIO, it copies nothing
+    for record in locate_records(whole.open()).values():
         if len(record) < MIN_PART_BYTES:
             continue
         own += view[done : record.start]

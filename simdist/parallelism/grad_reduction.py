@@ -20,11 +20,11 @@ from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attack_base import Attack
 from simdist.parallelism.equal_blocks import share_between_blocks, share_requests
 from simdist.parallelism.layout import Layout, Values
-from simdist.parallelism.unit_layout import Piece
+from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import Worker, together
 from simdist.program.purity_checks import check_purity, isolate_inputs
 from simdist.program.replica_drift import measure_drift
-from simdist.program.worker import Gradients, UsageHint
+from simdist.program.worker import Gradients, PackFn, UsageHint
 from simdist.settings import declares
 
 #: Compression state, such as error-feedback residuals, keyed by ``"axis/parameter"``.
@@ -141,15 +141,32 @@ class Reduction:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             uses |= {buffer: self.use_of(buffer, on_wire) for buffer in unit.buffers}
         keeps_all = self._should_keep_all(uses)
-        buffers = {}
-        for buffer, use in uses.items():
-            key = buffer[0].name
-            pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=dtype)
-            if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
-                pack = partial(self.layout.pack_into, buffer, out=total, add=True)
-            packed = gradients.packed(pack, "own" if keeps_all else use)
-            buffers[buffer] = worker.ops.start_reduction(packed, use, key, owned=True)
-        return buffers
+        return {
+            buffer: self._pack(buffer, partial(gradients.packed, use="own" if keeps_all else use), use, worker, dtype)
+            for buffer, use in uses.items()
+        }
+
+    def pack_unit(self, unit: UnitLayout, gradients: Values, worker: Worker) -> dict[Any, Any]:
+        """Like :meth:`pack`, for the full ``gradients`` of one unit by name, which have the dtype of the reduction."""
+        on_wire = worker.labelled("grad_reduce", unit.name, "grads")
+        return {
+            buffer: self._pack(buffer, lambda pack: pack(gradients), self.use_of(buffer, on_wire), worker, None)
+            for buffer in unit.buffers
+        }
+
+    def _pack(
+        self,
+        buffer: tuple[Piece, ...],
+        read: Callable[[PackFn], Any],
+        use: UsageHint,
+        worker: Worker,
+        dtype: torch.dtype | None,
+    ) -> Any:
+        key = buffer[0].name
+        pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=dtype)
+        if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
+            pack = partial(self.layout.pack_into, buffer, out=total, add=True)
+        return worker.ops.start_reduction(read(pack), use, key, owned=True)
 
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
         """Return whether to store every rank's gradients for all buckets, to avoid a second backward pass.

@@ -139,6 +139,9 @@ class Job:
         defers_replica_sync: Whether to all-reduce over replicas only after the last micro-batch, even though
             ``sync_every`` reduce-scatters after each one, as with FSDP2's ``set_requires_all_reduce(False)``.
         offloads: Whether the state of an outer optimizer stays in host memory between its steps.
+        streams: Whether the passes gather one FSDP unit at a time (see :mod:`simdist.parallelism.streaming`).
+        evaluates_shards: Whether validation and the final model do too. The parameters that a schedule gathers for them
+            are then still shards, which only built-in schedules expect.
     """
 
     task: Task
@@ -178,6 +181,8 @@ class Job:
     sharding: Sharding = "full"
     defers_replica_sync: bool = False
     offloads: bool = False
+    streams: bool = False
+    evaluates_shards: bool = False
 
     @property
     def gradient_rule(self) -> GradientRule | None:

@@ -200,6 +200,10 @@ class Layout:
             local |= share_between_blocks(worker, self._shard)(unit.pieces, full, worker)
         return local
 
+    def copy_shards(self, unit: UnitLayout, full: Values, worker: Worker) -> Values:
+        """Like :meth:`shard` for one unit, but return copies, which do not keep ``full`` alive."""
+        return {name: x.clone() for name, x in self._shard(unit.pieces, full, worker).items()}
+
     def _shard(self, pieces: tuple[Piece, ...], full: Values, worker: Worker) -> Values:
         local = {}
         for piece in pieces:
@@ -250,6 +254,10 @@ class Layout:
         """All-gather one FSDP unit from ``local``, this rank's shards by name; return its full parameters by name."""
         gathered = await together(*(self._gather(group, local, worker) for group in unit.groups))
         return {name: x for group in gathered for name, x in group.items()}
+
+    async def gather_piece(self, piece: Piece, shard: Tensor, worker: Worker) -> Tensor:
+        """All-gather one parameter, given this rank's ``shard`` of it."""
+        return (await self._gather((piece,), {piece.name: shard}, worker))[piece.name]
 
     async def regather(self, unit: UnitLayout, local: Values, worker: Worker) -> None:
         """Repeat the all-gather of an FSDP unit's shards ``local``, only to log its traffic.

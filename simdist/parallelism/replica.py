@@ -36,7 +36,7 @@ from simdist.parallelism.worker_state import StepGradients
 from simdist.parallelism.worker_state import WorkerState as WorkerState
 from simdist.program import Worker
 from simdist.program.objective import MicroBatch, MicroBatchResult, Objective
-from simdist.program.offers import uniform
+from simdist.program.offers import can_choose_units, choose_unit, uniform
 from simdist.program.program import Donation, Report
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Replica(ReplicaPasses):
                 f"mesh.split_at: stage {job.stage.index} has no trained parameter, but the optimizer takes a norm over "
                 "all stages; expected a split in which every stage trains one"
             )
-        #: The full initial parameters. The workers of a process share this copy, and the first step frees it.
+        #: Full initial parameters. The workers of a process share this copy, and the first step frees it.
         self._initial: Values | None = None
         self.donation: Donation | None = None
 
@@ -94,9 +94,7 @@ class Replica(ReplicaPasses):
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
         """Return a rank's initial state: parameter shards, model buffers, optimizer and compressor states, EMA/SWA."""
-        if self._initial is None:
-            self._initial = self.job.task.initial()
-        local = self.layout.shard(self._initial, worker)
+        local = await self._shard_initial(worker)
         params = self.layout.stack(local)
         moving = [piece.name for piece in self.bounded]
         return WorkerState(
@@ -107,6 +105,20 @@ class Replica(ReplicaPasses):
             {name: worker.ops.alike(x) for name, x in self.job.task.buffers().items() if name not in moving},
             list(params) if self.job.keeps_average else [],
         )
+
+    async def _shard_initial(self, worker: Worker) -> Values:
+        task = self.job.task
+        if not (self.job.streams and await can_choose_units()):
+            self._initial = self._initial or task.initial()
+            return self.layout.shard(self._initial, worker)
+        local: Values = {}
+        for unit, layout in zip(task.units, self.layout.units, strict=True):
+            self._initial = self._initial or {spec.name: task.read_initial(spec) for spec in unit.params}
+            local |= self.layout.copy_shards(layout, self._initial, worker)
+            await choose_unit(None)  # waits until the other workers of this process have taken their shards
+            self._initial = None
+            await choose_unit(None)
+        return local
 
     def init_optimizers(self, worker: Worker, params: Sequence[Tensor]) -> list[Any]:
         """Return each parameter group's initial optimizer state, given one tensor of stacked shards per group."""

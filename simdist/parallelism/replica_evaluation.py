@@ -14,6 +14,7 @@ from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica_statistics import average_buffers
+from simdist.parallelism.streaming import UnitStream
 from simdist.parallelism.validation import average_reports, report_scores, score_batches, total_scores
 from simdist.parallelism.weight_averaging import blend_averages, recompute_norm_statistics, simulate_averaging
 from simdist.parallelism.worker_state import WorkerState
@@ -58,17 +59,25 @@ class ReplicaEvaluation:
         """Return ``val_loss`` and the other validation metrics. All workers must pass the same unsharded ``params``."""
         task = self.job.task
         world = worker.mesh.measuring().workers
-        params = {name: self.job.precision.computing(x) for name, x in params.items()}
         buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
-        if self.job.stage is not None:
-            return await self._evaluate_stages(worker, self.job.stage, params, buffers)
-        buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
-        if task.metrics:
-            scores = await world.sum(score_batches(worker.ops, task, params, buffers))
-            return report_scores(task, total_scores(task, scores))
-        ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
-        losses: Tensor = await world.sum(ops.evaluate(task.judge, params, buffers, task.validation))
-        return {"val_loss": losses.mean(-1)}
+
+        def evaluate(params: Values) -> Tensor:
+            if task.metrics:
+                return score_batches(worker.ops, task, params, buffers)
+            ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
+            return ops.evaluate(task.judge, params, buffers, task.validation)
+
+        if self.job.evaluates_shards:
+            with UnitStream(self.job, self.layout, worker, params, evaluate) as stream:
+                own = await stream.finish()
+        else:
+            params = {name: self.job.precision.computing(x) for name, x in params.items()}
+            if self.job.stage is not None:
+                return await self._evaluate_stages(worker, self.job.stage, params, buffers)
+            buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
+            own = evaluate(params)
+        scores = await world.sum(own)
+        return report_scores(task, total_scores(task, scores)) if task.metrics else {"val_loss": scores.mean(-1)}
 
     async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
         """Return a pipeline's validation metrics. Each of N stages runs the whole model on every Nth batch."""
@@ -145,6 +154,8 @@ class ReplicaEvaluation:
     @uniform
     async def whole(self, worker: Worker, local: Values) -> Values:
         """All-gather ``local``, this rank's shards by name, into the full parameters, at no simulated cost."""
+        if self.job.evaluates_shards:  # validation and the engine gather them later, one part at a time
+            return {name: local[name] for name in self.layout.pieces}
         measuring = worker.labelled("diagnostic", "params", "params")
         full: Values = {}
         for unit in self.layout.units:

@@ -14,14 +14,17 @@ from simdist.parallelism.grad_reduction import CompressionStates, PendingReducti
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Values
-from simdist.parallelism.pass_order import compute_backward, compute_forward
+from simdist.parallelism.local_step import SharpnessAware
+from simdist.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
+from simdist.parallelism.streaming import UnitStream
 from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales
-from simdist.program.offers import differentiate
+from simdist.program.objective import Objective
+from simdist.program.offers import can_choose_units, differentiate
 from simdist.program.repeats import repeat_each
 from simdist.program.worker import Gradients
 from simdist.settings import is_built_in
@@ -104,13 +107,16 @@ class ReplicaPasses(ReplicaEvaluation):
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if resident is None else ():
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision.float8)
-            await tensor_parallel.exchange_activations(worker, self.job, segment)
+            await self._simulate_forward(worker, segment.scale(scales))
         for unit in self.layout.units:
             if any(piece.name not in full for piece in unit.pieces):
                 # FSDP2 never gathers a unit that is not called, but the module still needs its values.
                 full = await self.layout.gather(unit, local, worker.labelled("diagnostic", unit.name, "params")) | full
         return {name: self.job.precision.computing(x) for name, x in full.items()}
+
+    async def _simulate_forward(self, worker: Worker, segment: SegmentPass) -> None:
+        await compute_forward(worker, segment, self.job.computes_in, self.job.precision.float8)
+        await tensor_parallel.exchange_activations(worker, self.job, segment)
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
         """Flatten ``gradients`` into buckets for reduction; return ``{tuple of parameter layouts: flat gradients}``.
@@ -140,20 +146,39 @@ class ReplicaPasses(ReplicaEvaluation):
             computes: If False, only reduce the gradients, without all-gathers or compute time.
             scales: Multipliers of each FSDP unit's (forward, backward) FLOPs, by unit name.
         """
+        return await self._backward(worker, local, packed, memories, step, computes, scales)
+
+    async def _backward(
+        self,
+        worker: Worker,
+        local: Values,
+        packed: dict[Any, Any],
+        memories: CompressionStates,
+        step: int,
+        computes: bool,
+        scales: CostScales | None,
+        stream: UnitStream | None = None,
+    ) -> tuple[Values, CompressionStates]:
+        """Implement :meth:`backward`. With ``stream``, each value of ``packed`` is computed when it is due."""
         reduced: Values = {}
         new: CompressionStates = {}
         crossings: dict[tuple[Piece, ...], PendingReduction] = {}
         for segment in (segment.scale(scales) for segment in self.layout.passes.backward):
             unit = segment.unit
             for needed in segment.gathers if computes else ():
-                await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))
+                sender = worker.labelled("param_gather", needed.name, "params")
+                await (stream.gather(needed) if stream else self.layout.regather(needed, local, sender))
             if segment.runs and computes:
                 await compute_backward(
                     worker, segment, self.job.computes_in, self.job.activation_checkpointing, self.job.precision.float8
                 )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)
+            if stream and segment.frees:
+                stream.free(unit)
             if not (segment.completes and packed):
                 continue
+            if stream:
+                packed |= self.reduction.pack_unit(unit, await stream.take_gradients(unit), worker)
             await tensor_parallel.sum_partial_gradients(self.job, unit)
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             pending = await together(
@@ -200,6 +225,11 @@ class _StepPasses:
         self._resident: dict[str, Any] = {}
         # A subclass may treat each micro-batch differently.
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
+        self._mutable_params: Values = {}
+        # A schedule may have changed the job. Any other transform than SAM may need whole parameters or gradients.
+        job = replica.job
+        is_plain = all(type(transform) is SharpnessAware for transform in job.transforms)
+        self._may_stream = job.streams and is_plain and is_built_in(replica) and len(job.rounds[0]) == 1
 
     async def run(self) -> list[Any]:
         """Run forward and backward on all micro-batches, and return one loss term per gradient sync.
@@ -234,9 +264,41 @@ class _StepPasses:
         return self._loss
 
     async def _run_micro_batch(self, micros: Sequence[int], micro: int) -> None:
+        scales = self._replica.job.batch_costs.select(self._worker, self._step, micro, self._data_shard)
+        is_streamed = self._may_stream and await can_choose_units()
+        shards, memories = await (self._stream if is_streamed else self._gather_whole)(micros, micro, scales)
+        self.memories = {**self.memories, **memories}
+        self.reduced = {name: self.reduced[name] + x if name in self.reduced else x for name, x in shards.items()}
+
+    async def _stream(self, micros: Sequence[int], micro: int, scales: CostScales) -> tuple[Values, CompressionStates]:
         replica = self._replica
         worker = self._worker
-        scales = replica.job.batch_costs.select(worker, self._step, micro, self._data_shard)
+        layout = replica.layout
+
+        def run(params: Values) -> Gradients:
+            return worker.ops.gradients(stream.adapt(self._make_objective(micros)), params, self.buffers)
+
+        stream = UnitStream(replica.job, layout, worker, self.local, run, is_training=True)
+        with stream:
+            for segment in layout.passes.forward:
+                for unit in segment.gathers:
+                    await stream.gather(unit)
+                await replica._simulate_forward(worker, segment.scale(scales))
+                if segment.frees:
+                    stream.free(segment.unit)
+            packed = dict.fromkeys(buffer for unit in layout.units for buffer in unit.buffers)
+            reduced = await self._reducer._backward(
+                worker, self.local, packed, self.memories, self._step, True, scales, stream
+            )
+            self._gradients = await stream.finish()
+        self._loss = self._gradients.loss()
+        return reduced
+
+    async def _gather_whole(
+        self, micros: Sequence[int], micro: int, scales: CostScales
+    ) -> tuple[Values, CompressionStates]:
+        replica = self._replica
+        worker = self._worker
         scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
         full = await replica.forward(worker, self.local, **scaled, **self._resident)
         if replica.layout.keeps_params and not self._resident:
@@ -249,16 +311,16 @@ class _StepPasses:
         for _ in range(sum(one.extra_backward_passes for one in replica.job.transforms)):
             await replica.backward(worker, self.local, {}, self.memories, self._step, **scaled)
         packed = self._packed if micro == micros[-1] else {}
-        shards, memories = await self._reducer.backward(worker, self.local, packed, self.memories, self._step, **scaled)
-        self.memories = {**self.memories, **memories}
-        self.reduced = {name: self.reduced[name] + x if name in self.reduced else x for name, x in shards.items()}
+        return await self._reducer.backward(worker, self.local, packed, self.memories, self._step, **scaled)
+
+    def _make_objective(self, micros: Sequence[int]) -> Objective:
+        objective = self._replica.job.objective(self._step, micros, self._data_shard, counts_unlabeled=True)
+        return self._weights.apply(objective)
 
     async def _differentiate(self, micros: Sequence[int], full: Values) -> None:
         replica = self._replica
         self._mutable_params = {piece.name: full[piece.name] for piece in replica.bounded}
-        objective = self._weights.apply(
-            replica.job.objective(self._step, micros, self._data_shard, counts_unlabeled=True)
-        )
+        objective = self._make_objective(micros)
         self._gradients = await differentiate(self._worker, objective, full, {**self.buffers, **self._mutable_params})
         self._packed = replica.packed(self._gradients, self._worker)
         self._gradients.release()

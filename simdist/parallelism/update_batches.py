@@ -107,7 +107,7 @@ def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> b
 
 
 @contextmanager
-def preserve_rule(rule: Rule) -> Iterator[None]:
+def preserve_rule(rule: object) -> Iterator[None]:
     """Context manager that undoes changes to the optimizer ``rule``'s attributes (counters, caches, RNGs) on exit."""
     with isolate_trials():
         backup = Backup(list(ObjectGraph([rule]).objects.values()))

@@ -56,6 +56,17 @@ class StepCall(GradientCall):
     seed: int
 
 
+@dataclass(frozen=True, eq=False)
+class UnitChoice(Offer):
+    """A request that all workers agree on an FSDP unit to gather. ``wanted`` is this worker's index of one, or None.
+
+    The answer is the lowest index that any worker wants. Unless that is None, the engine records nothing until the next
+    such request.
+    """
+
+    wanted: int | None
+
+
 class StepResult(NamedTuple):
     """One worker's result of a training step that the engine ran in a batch with other workers.
 
@@ -101,6 +112,18 @@ def uniform(function: AsyncFn) -> AsyncFn:
         return offer_call(args, kwargs) if worker.ops.offers_uniform_calls else function(*args, **kwargs)
 
     return cast("AsyncFn", call)
+
+
+async def can_choose_units() -> bool:
+    """Wait for all workers, and return whether :func:`choose_unit` works here. Inside ``together``, it does not."""
+    return await issue_offer(UnitChoice(None)) is not None
+
+
+async def choose_unit(wanted: int | None) -> int | None:
+    """Return the answer to a :class:`UnitChoice`."""
+    answer = await issue_offer(UnitChoice(wanted))
+    assert answer is not None
+    return cast("int | None", answer[0])
 
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:

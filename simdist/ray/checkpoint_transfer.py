@@ -20,6 +20,7 @@ from simdist.engines.checkpoint_state import SerializedBlock, WorkerSelector
 from simdist.errors import RunError
 from simdist.files.block_files import StoredBlock, split_block, write_new_file
 from simdist.files.remote_parts import RemoteFolder, RemoteParts, find_remote_folder
+from simdist.program.mapped_tensors import keep_releasing_pages
 from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 from simdist.ray.file_transfer import CHUNK_BYTES, iter_file_chunks
 from simdist.ray.gpu_selection import select_assigned_gpu
@@ -41,9 +42,14 @@ class CheckpointActor(Actor):
         #: Whether this process reaches the run's URL. It tries once, because a failure can take minutes.
         self._has_url: bool | None = None
 
+    def serialize(self, *arguments: Any) -> bytes | memoryview | WorkerFailure:
+        """Return the archive of ``save(*arguments)`` for use in this process."""
+        return self.save(*arguments)
+
+    @keep_releasing_pages()
     def write_block(self, marker: Path, number: int, *arguments: Any) -> StoredBlock | WorkerFailure | OSError:
         """Store ``save(*arguments)`` in the marked folder, or keep its files for :meth:`read_chunk`."""
-        archive = self.save(*arguments)
+        archive = self.serialize(*arguments)
         if isinstance(archive, WorkerFailure):
             return archive
         block, contents = split_block(marker.parent, number, archive)

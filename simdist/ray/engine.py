@@ -32,12 +32,15 @@ from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
+from simdist.program.mapped_tensors import map_to_file, map_written_bytes
 from simdist.program.program import Program
+from simdist.program.state_serialization import count_bytes
 from simdist.ray.actors import ActorGroup, return_failures
 from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 
 #: Number of steps submitted to the actors ahead of the step whose result the driver is waiting for.
 STEPS_AHEAD = 2
+MIN_MAPPED_ARCHIVE_BYTES = 2**24
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,7 @@ class BlockActor(CheckpointActor):
         self.me = me
         self.mesh = mesh
         self.broken = False
+        self._parts: Iterator[list[dict[str, Tensor]]] | None = None
         self._reporter = StepReporter(is_first=me == 0)
         set_threads(threads)
 
@@ -119,15 +123,25 @@ class BlockActor(CheckpointActor):
         return self.block.save(self.blocks[self.me])
 
     @return_failures
+    def serialize(self) -> bytes | memoryview:
+        """Like :meth:`save`, but put a large archive in a temporary file, so that the state is not in memory twice."""
+        saved = self.block.export(self.blocks[self.me])
+        data = map_written_bytes(saved.write) if count_bytes(saved.states) >= MIN_MAPPED_ARCHIVE_BYTES else None
+        return saved.to_bytes() if data is None else data.numpy().data
+
+    @return_failures
     def restore(self, blocks: Sequence[Archive], step: int) -> None:
         """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them, after ``step``."""
         self.block.restore(blocks, self.blocks[self.me], step)
 
     @return_failures
-    def parameters(self) -> dict[str, Tensor] | None:
-        """Return the full model parameters on actor 0, and None on other actors."""
-        params = self.block.parameters()
-        return compact_params(params) if self.me == 0 else None
+    def gather_next_parameters(self) -> dict[str, Tensor] | None:
+        """Return the next part of the full model on actor 0, and an empty part on others. None follows the last."""
+        self._parts = self._parts or self.block.iter_parameters()
+        if (part := next(self._parts, None)) is None:
+            self._parts = None
+            return None
+        return compact_params(self.block.workers[0].ops.plain(part[0])) if self.me == 0 else {}
 
 
 def compact_params(params: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -236,5 +250,8 @@ class RayEngine(ActorEngine, Engine):
         return None
 
     def parameters(self) -> dict[str, Tensor]:
-        params: dict[str, Tensor] = self._group.call("parameters")[0]
-        return {name: torch.as_tensor(x) for name, x in params.items()}
+        params = {name: torch.as_tensor(x) for name, x in self._group.call("gather_next_parameters")[0].items()}
+        # A model that comes in parts need not fit in the driver's memory either.
+        while (part := self._group.call("gather_next_parameters")[0]) is not None:
+            params |= {name: map_to_file(torch.as_tensor(x)) for name, x in part.items()}
+        return params

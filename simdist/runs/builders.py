@@ -20,25 +20,30 @@ from simdist.engines.lockstep import PacingCallback
 from simdist.engines.variable_length import support_variable_length
 from simdist.engines.worker_partition import count_stackable_blocks, split_into_blocks
 from simdist.errors import InputError, trap_exit
+from simdist.machine.allocator import lower_allocator_thresholds
 from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.parallelism import Compressions, Precision
 from simdist.parallelism.local_step import SharpnessAware
 from simdist.parallelism.pipeline.program import StagedProgram
 from simdist.parallelism.pipeline.split import split_model
 from simdist.parallelism.shard_dims import describe_padding, select_shard_dims
+from simdist.parallelism.streaming import ShardedModelProgram
 from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.program.exchange_options import ExchangeOptionsProgram
 from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
+from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
+from simdist.runs.streaming_choice import select_streaming
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.row_shares import assume_row_shares
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
-from simdist.scenario.size_limits import check_size, estimate_memory
+from simdist.scenario.size_limits import check_process_memory, check_size, estimate_memory
 from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
+from simdist.scenario.streaming import find_streaming_obstacle
 from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, guard_long_sleeps
@@ -51,30 +56,31 @@ if TYPE_CHECKING:
 
 
 @trap_exit(InputError)
-def build_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task:
+def build_task(scenario: Scenario, *, hosts_workers: bool | None = None, shares_process: bool = False) -> Task:
     """Validate the scenario and load its model and data.
 
     Runs use :func:`simdist.runs.preparation.prepare_run` instead, which makes the same checks and keeps the timing
     models that it builds along the way.
 
     Args:
-        hosts_workers: see :func:`load_task`.
+        hosts_workers, shares_process: see :func:`load_task`.
 
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
     check_size(scenario, hosts_workers=hosts_workers)
-    task = load_task(scenario, hosts_workers=hosts_workers)
+    task = load_task(scenario, hosts_workers=hosts_workers, shares_process=shares_process)
     check_fits(scenario, task.units)
     return task
 
 
-def load_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task:
+def load_task(scenario: Scenario, *, hosts_workers: bool | None = None, shares_process: bool = False) -> Task:
     """Set the number of PyTorch threads and load the scenario's model and data, without validating them.
 
     Args:
         hosts_workers: whether workers will train in this process; by default, true unless the engine is ``ray``.
             Otherwise only shapes, costs and hashes are needed, so the model is loaded on the CPU if it runs there.
+        shares_process: whether a Ray actor of the run has several workers, which cannot stream a module.
 
     Raises:
         InputError: if the workers' device is needed and this machine lacks it.
@@ -82,17 +88,18 @@ def load_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task:
     set_threads(resolve_num_threads(scenario))
     if hosts_workers is None:
         hosts_workers = scenario.engine.name != "ray"
+    offloads = scenario.engine.name == "ray" and not (shares_process or find_streaming_obstacle(scenario))
     if hosts_workers or scenario.engine.device == "cpu":
-        return _load_on_device(scenario, select_device(scenario))
+        return _load_on_device(scenario, select_device(scenario), offloads)
     try:
-        return _load_on_device(scenario, torch.device("cpu"))
+        return _load_on_device(scenario, torch.device("cpu"), offloads)
     except InputError as error:
         # A model with GPU-only kernels fails its trial passes on the CPU.
         try:
             device = select_device(scenario)
         except InputError:
             raise InputError(f"{error} (while loading the workload on the CPU: this machine has no GPU)") from error
-    return _load_on_device(scenario, device)
+    return _load_on_device(scenario, device, offloads)
 
 
 def select_device(scenario: Scenario) -> torch.device:
@@ -101,10 +108,10 @@ def select_device(scenario: Scenario) -> torch.device:
     return torch.device(scenario.engine.device)
 
 
-def _load_on_device(scenario: Scenario, device: torch.device) -> Task:
+def _load_on_device(scenario: Scenario, device: torch.device, offloads: bool) -> Task:
     with require_determinism(scenario.engine.deterministic):
         initialize_device(device)
-        task = build_workload(scenario, device)
+        task = build_workload(scenario, device, offloads)
     partition_task(scenario, task)
     _set_output_dtype(scenario, task)
     return task
@@ -270,8 +277,14 @@ def build_engine(
 
         inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
         blocks = blocks or assign_actor_blocks(scenario, ray_address)
+        workers = max(map(len, blocks))
+        job = select_streaming(scenario, job, workers)
+        needs = {
+            size: estimate_least_memory(scenario, job, size) or estimate_memory(scenario, size)
+            for size in set(map(len, blocks))
+        }
         return RayEngine(
-            functools.partial(_program_in_actor, inputs),
+            functools.partial(_program_in_actor, inputs, workers),
             mesh,
             functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
             scenario.seed,
@@ -284,9 +297,12 @@ def build_engine(
             squeeze=squeeze,
             ports=engine.ports,
             transport=engine.transport,
-            needs=[estimate_memory(scenario, len(block)) for block in blocks],
+            needs=[needs[len(block)] for block in blocks],
         )
     hold = _build_pacer(scenario) if is_paced(scenario) else None
+    job = select_streaming(scenario, job, scenario.workers)
+    if need := estimate_least_memory(scenario, job, scenario.workers):
+        check_process_memory(scenario, count_parameter_bytes(scenario, job) // scenario.torch_dtype.itemsize, need)
     program = build_program(scenario, job)
     if stacked:
         if engine.threads is None:
@@ -350,6 +366,7 @@ def build_program(scenario: Scenario, job: Job) -> Program:
         program = adapt_program(scenario.schedule.build_program(job))
     needs_norms = job.swa is not None and job.task.buffers() and not program.recomputes_norms
     program = NormRecomputingProgram(program, job) if needs_norms else program
+    program = ShardedModelProgram(program, job.layout()) if job.evaluates_shards else program
     return apply_wire_settings(program, scenario)
 
 
@@ -377,17 +394,20 @@ def _build_pacer(scenario: Scenario) -> PacingCallback:
     return Pacer(build_step_simulator(scenario), time.monotonic, guard_long_sleeps(time.sleep))
 
 
-def _job_in_actor(inputs: DriverInputs) -> tuple[Scenario, Job]:
+def _job_in_actor(inputs: DriverInputs, workers: int = 1) -> tuple[Scenario, Job]:
     scenario = inputs.load_scenario()
     require_determinism(scenario.engine.deterministic)  # for the life of the actor
     inputs.install_tensors(scenario)
-    task = build_task(scenario, hosts_workers=True)
+    task = build_task(scenario, hosts_workers=True, shares_process=workers > 1)
     inputs.check(scenario, task)
-    return scenario, build_job(scenario, task)
+    return scenario, select_streaming(scenario, build_job(scenario, task), workers)
 
 
-def _program_in_actor(inputs: DriverInputs) -> Program:
-    return build_program(*_job_in_actor(inputs))
+def _program_in_actor(inputs: DriverInputs, workers: int) -> Program:
+    scenario, job = _job_in_actor(inputs, workers)
+    if job.streams:
+        lower_allocator_thresholds()
+    return build_program(scenario, job)
 
 
 def _script_in_actor(inputs: DriverInputs) -> ProgramSpec:

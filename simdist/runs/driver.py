@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from math import prod
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from simdist.errors import SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
 from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
+from simdist.program.mapped_tensors import keep_releasing_pages
 from simdist.results.io.operation_log import write_program
 from simdist.runs.builders import list_saved_cohorts, should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
 from simdist.runs.final_model import export_final_model
 from simdist.runs.lockstep.record import LockstepRecord
+from simdist.runs.process_memory import count_parameter_bytes
 from simdist.scenario.stacking import explain_unstacked
 
 if TYPE_CHECKING:
@@ -38,8 +39,9 @@ _PEAK_COPIES = 12
 def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
     """Train the run ``session`` to its end, save the results and final model, and return its ``summary.json`` data."""
     values, peak = train(session, ray_address)
-    params, model = (None, None) if values is None else export_final_model(session, values)
-    summary = session.save("stopped" if session.stopped else "done", params, peak)
+    with keep_releasing_pages():
+        params, model = (None, None) if values is None else export_final_model(session, values)
+        summary = session.save("stopped" if session.stopped else "done", params, peak)
     if model is not None:
         session.hooks.on_end(model)
     return summary
@@ -96,7 +98,7 @@ def _reuses_buffers(session: Session) -> bool:
     scenario = session.scenario
     if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
         return True
-    size = scenario.torch_dtype.itemsize * sum(prod(p.shape) for unit in session.job.task.units for p in unit.params)
+    size = count_parameter_bytes(scenario, session.job)
     return size > _LARGE_MODEL and _PEAK_COPIES * size * scenario.mesh.replicas < machine_memory() / 3
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from simdist.compat.parameter_names import add_stored_names
 from simdist.errors import InputError, RunError
+from simdist.program.mapped_tensors import is_mapped
 from simdist.results.io.atomic import atomic_file_set
 from simdist.results.io.checkpoints import FOLDER
 from simdist.results.io.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
@@ -97,7 +98,10 @@ def to_state_dict(task: Task, values: dict[str, Tensor]) -> dict[str, Any]:
     state = task.state_dict({**initial, **task.buffers(), **values})
     # A task may return its module's own tensors, which a later run of the same module would overwrite.
     given = {id(x) for x in values.values()}
-    return {name: x.to("cpu", copy=id(x) not in given) if isinstance(x, Tensor) else x for name, x in state.items()}
+    return {
+        name: x.to("cpu", copy=id(x) not in given and not is_mapped(x)) if isinstance(x, Tensor) else x
+        for name, x in state.items()
+    }
 
 
 def _list_parameter_names(task: Task) -> set[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import torch
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
     from simdist.schedules import Job
     from simdist.timing.compute.settings import ComputeSettings
+    from simdist.workloads.workload import Task
 
 
 def review_compute_dtype(scenario: Scenario) -> list[str]:
@@ -62,6 +64,24 @@ def _list_devices(compute: ComputeSettings) -> list[ComputeSettings]:
     return list(map(compute.resolve_group, compute.groups)) or [compute]
 
 
+@contextmanager
+def _provide_initial(task: Task, dtype: torch.dtype) -> Iterator[dict[str, torch.Tensor]]:
+    """Yield the initial parameters in ``dtype``, which are loaded one FSDP unit at a time if the task allows it."""
+    if task.streaming_obstacle:
+        yield {name: x.to(dtype) for name, x in task.initial().items()}
+        return
+    owners = {spec.name: (spec, unit) for unit in task.units for spec in unit.params}
+
+    def fetch(name: str) -> torch.Tensor:
+        spec, unit = owners[name]
+        pager.retain({other.name for other in unit.params})
+        return task.read_initial(spec).to(dtype)
+
+    device = task.read_initial(task.units[-1].params[-1]).device
+    with task.page_params(fetch, lambda name, grad: None, dtype, device) as (pager, params):
+        yield params
+
+
 def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
     """Warn if the loss is computed in a 16-bit dtype, whose rounding makes loss curves look like staircases.
 
@@ -75,8 +95,7 @@ def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
     if compute_dtype.itemsize >= torch.float32.itemsize and not casts_output:
         return []
     micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
-    with torch.no_grad(), task.around(micro.draw):
-        params = {name: x.to(compute_dtype) for name, x in task.initial().items()}
+    with torch.no_grad(), task.around(micro.draw), _provide_initial(task, compute_dtype) as params:
         try:
             loss = task.forward(params, task.buffers(), micro)[0]
         except RuntimeError as error:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+
 import torch
 
 from simdist.errors import InputError
 from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_STEP_LIMIT, TENSOR_LIMIT, MemoryNeed, check_memory
 from simdist.scenario.scenario import Scenario
+from simdist.scenario.streaming import find_streaming_obstacle
 from simdist.units import format_size
 
 #: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
@@ -54,12 +58,19 @@ def check_size(scenario: Scenario, *, planned: bool = False, hosts_workers: bool
         f"steps {scenario.steps:,}, each of which keeps a record in memory",
         "fewer steps",
     )
-    need = MemoryNeed(size.parameters * scenario.torch_dtype.itemsize)
+    model = size.parameters * scenario.torch_dtype.itemsize
+    need = MemoryNeed(model)
     # The actors of the ``ray`` engine are checked together, once they have their nodes.
     if scenario.engine.name != "ray" and hosts_workers is not False:
         need = estimate_memory(scenario, scenario.workers)
-    replicas = scenario.mesh.replicas
-    what = f"workload {scenario.workload.name!r} of {size.parameters:,} parameters with {replicas} replicas"
+    elif find_streaming_obstacle(scenario) is None and model < shutil.disk_usage(tempfile.gettempdir()).free:
+        return  # a streamed model is whole only in temporary files
+    check_process_memory(scenario, size.parameters, need)
+
+
+def check_process_memory(scenario: Scenario, parameters: int, need: MemoryNeed) -> None:
+    """Raise InputError if this machine or its GPU has less memory than the scenario is known to ``need``."""
+    what = f"workload {scenario.workload.name!r} of {parameters:,} parameters with {scenario.mesh.replicas} replicas"
     instead = "a smaller model or batch, fewer replicas, or `simdist plan`, which needs only shapes"
     check_memory(need.host, what, instead)
     if need.gpu and torch.cuda.is_available() and need.gpu > (has := torch.cuda.get_device_properties().total_memory):

@@ -52,7 +52,9 @@ class ReplicaProgram(Program):
         # A subclass may keep the old state, so an inherited ends_with_update does not count. Validation may run user
         # code, and if that fails, the old state must be intact so that it can be saved.
         if "ends_with_update" in vars(type(self)):
-            keeps = self.job.keeps_average or (self.job.evaluates(step) and not self.job.task.validates_safely)
+            # Such code is streamed only in Ray actors, whose state is not saved after a failure.
+            may_fail = self.job.evaluates(step) and not (self.job.task.validates_safely or self.job.streams)
+            keeps = self.job.keeps_average or may_fail
             self.replica.donation = donation if self.ends_with_update(step) and not keeps else None
 
     async def start(self, worker: Worker) -> Any:

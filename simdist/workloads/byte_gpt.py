@@ -166,14 +166,14 @@ class ByteGPTTask(BaseDecoderTask):
         embedding has std 1, since RMSNorm follows it. The head has std 0.1/sqrt(width), so the first predictions are
         nearly uniform; a zero head would also zero the gradients of all earlier layers.
         """
-        params = {}
-        for spec in (spec for unit in self.units for spec in unit.params):
-            if spec.role == "vector":
-                values = torch.ones(spec.shape, dtype=torch.float64)
-            else:
-                values = _init_std(spec, self.settings.depth) * normal(spec.shape, self._seed, f"initial/{spec.name}")
-            params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
-        return params
+        return {spec.name: self.read_initial(spec) for unit in self.units for spec in unit.params}
+
+    def read_initial(self, spec: ParamSpec) -> Tensor:
+        if spec.role == "vector":
+            values = torch.ones(spec.shape, dtype=torch.float64)
+        else:
+            values = _init_std(spec, self.settings.depth) * normal(spec.shape, self._seed, f"initial/{spec.name}")
+        return values.to(torch.float32).to(device=self._device, dtype=self._dtype)
 
     def describe_residual_stream(self) -> ResidualStream:
         names = [spec.name for unit in self.units for spec in unit.params]

@@ -280,17 +280,17 @@ class DecoderTask(BaseDecoderTask):
             shapes = {spec.shape for spec in specs}
             empty = {shape: torch.empty(shape, dtype=self._dtype, device=self._device) for shape in shapes}
             return {spec.name: empty[spec.shape].detach() for spec in specs}
-        params = {}
-        for spec in specs:
-            if spec.role == "vector":
-                make = torch.ones if spec.name.endswith("weight") else torch.zeros
-                values = make(spec.shape, dtype=torch.float64, device=self._device)
-            else:
-                is_residual = spec.name.endswith((".out.weight", ".down.weight"))
-                std = _STD / math.sqrt(2 * self.settings.depth) if is_residual else _STD
-                values = std * normal(spec.shape, self._seed, f"initial/{spec.name}")
-            params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
-        return params
+        return {spec.name: self.read_initial(spec) for spec in specs}
+
+    def read_initial(self, spec: ParamSpec) -> Tensor:
+        if spec.role == "vector":
+            make = torch.ones if spec.name.endswith("weight") else torch.zeros
+            values = make(spec.shape, dtype=torch.float64, device=self._device)
+        else:
+            is_residual = spec.name.endswith((".out.weight", ".down.weight"))
+            std = _STD / math.sqrt(2 * self.settings.depth) if is_residual else _STD
+            values = normal(spec.shape, self._seed, f"initial/{spec.name}").mul_(std)
+        return values.to(torch.float32).to(device=self._device, dtype=self._dtype)
 
     def describe_residual_stream(self) -> ResidualStream | None:
         if self.settings.experts or self.settings.qk_norm:

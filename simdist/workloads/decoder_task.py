@@ -58,6 +58,8 @@ class BaseDecoderTask(Task):
         self.data_hash = "none (plan)"
         self.validation = []
         self.validates_safely = is_built_in(self)
+        if is_built_in(self):
+            self.streaming_obstacle = None
         self.samples_per_step = stream_shape[0] * self._context
         self.units = self._build_units(root, blocks)
 

@@ -44,6 +44,7 @@ from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask
+from simdist.workloads.module_adapter.offloading import prepare_module
 from simdist.workloads.partition import Partition, PartitionSetting
 from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.text_objective import TextObjective
@@ -204,7 +205,7 @@ class Transformers(Workload):
         if self.lora is not None:
             task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
             module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
-        module = _cast_model(module, dtype, device)
+        module, offloaded = prepare_module(module, dtype, device, _cast_model)
         shapes, notes = review_model(module, local.config if local else config, self.context)
         data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
         data.notes += (*model_notes, *notes)
@@ -220,6 +221,7 @@ class Transformers(Workload):
             shapes=shapes,
             find_target=itemgetter(1),
             weighs_labels=self.average_tokens and has_records,
+            offloaded=offloaded,
         )
         keeps_base = self.lora is not None and self.lora._keeps_base
         task.saves_adapter_only = keeps_base and self.pretrained and not task.buffers()

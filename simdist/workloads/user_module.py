@@ -20,11 +20,12 @@ from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, 
 from simdist.workloads.data.padding import TokenCollator
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.lora import LoRASetting
-from simdist.workloads.module_adapter.checks import check_module, move_and_cast
+from simdist.workloads.module_adapter.checks import check_module
 from simdist.workloads.module_adapter.forward_call import drop_metadata
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask as ModuleTask
+from simdist.workloads.module_adapter.offloading import prepare_module
 from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.user_objects.module_isolation import Loan, open_loan
 from simdist.workloads.workload import Workload, workloads
@@ -200,5 +201,7 @@ class ModuleWorkload(Workload):
         called = {"loss": self.loss, "metrics": self.metrics}
         loan.borrow(module, *(resolve_callable(path, what) for what, path in called.items() if path is not None))
         select = drop_metadata(module, self.partition, self.target)
-        module = move_and_cast(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
-        return ModuleTask(self, module, training, validation_data, seed, to_arguments=select, loan=loan)
+        module, offloaded = prepare_module(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
+        return ModuleTask(
+            self, module, training, validation_data, seed, to_arguments=select, loan=loan, offloaded=offloaded
+        )

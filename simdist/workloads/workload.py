@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from simdist.compat.legacy_activation_memory import derive_footprints
 from simdist.compat.legacy_mixins import LegacyTask
@@ -27,6 +27,7 @@ from simdist.program.placement import UNSPLIT, Placement
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.workloads.expert_split import ExpertSplit
+from simdist.workloads.paging import Pager, make_placeholder
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, LayerStage, Stage
 from simdist.workloads.tensor_split import TensorSplit
@@ -171,6 +172,8 @@ class Task(LegacyTask, ABC):
         tensor_split: The collectives that tensor parallelism adds on this rank, or None without tensor parallelism.
         expert_split: Like ``tensor_split``, for expert parallelism.
         label_counter: Counts a micro-batch's labels to weight its loss within a step, or is None for equal weights.
+        streaming_obstacle: Why workers must gather the whole model, or None if passes can use :meth:`page_params`.
+        shares_module: Whether all passes in a process use one module, so that they cannot take turns.
     """
 
     units: tuple[Unit, ...]
@@ -190,6 +193,8 @@ class Task(LegacyTask, ABC):
     tensor_split: TensorSplit | None = None
     expert_split: ExpertSplit | None = None
     label_counter: LabelCounter | None = None
+    streaming_obstacle: str | None = "the workload has its own Task class"
+    shares_module: bool = False
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False
@@ -205,6 +210,27 @@ class Task(LegacyTask, ABC):
     @abstractmethod
     def initial(self) -> dict[str, Tensor]:
         """Return the initial unsharded parameters, including frozen ones. Every call must return the same values."""
+
+    def read_initial(self, spec: ParamSpec) -> Tensor:
+        """Return one parameter of :meth:`initial`, which must not be modified."""
+        return self.initial()[spec.name]
+
+    @contextmanager
+    def page_params(
+        self,
+        fetch: Callable[[str], Tensor],
+        collect: Callable[[str, Tensor], None],
+        dtype: torch.dtype,
+        device: torch.device,
+    ) -> Iterator[tuple[Pager, dict[str, Tensor]]]:
+        """Yield a :class:`Pager` with the given callbacks, and the ``params`` with which a pass loads from it."""
+        specs = (spec for unit in self.units for spec in unit.params)
+        params: dict[str, Tensor] = {
+            spec.name: nn.Parameter(make_placeholder(spec.shape, dtype, device), spec.trained) for spec in specs
+        }
+        pager = Pager(fetch, collect)
+        with pager.manage(params):
+            yield pager, params
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the initial values of the buffers that training updates, such as batch norm statistics."""
@@ -323,6 +349,11 @@ class Task(LegacyTask, ABC):
         """
         sizes = derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
         return None if sizes is None else [Footprint(*fields) for fields in sizes]
+
+    def estimate_activation_bytes(self, dtype: torch.dtype) -> float:
+        """Return the peak bytes of the activations with which this task trains one micro-batch in ``dtype``."""
+        parts = self.footprints(dtype, "none") or ()
+        return sum(part.kept for part in parts) + max((part.backward - part.gradients for part in parts), default=0.0)
 
     def around(self, draw: RngKey) -> AbstractContextManager[object]:
         """Return a context manager to wrap one forward and backward pass, such as one that seeds the global RNGs.

@@ -11,7 +11,9 @@ from tests.device import user_code
 from tests.device.cases import METHODS, RAY_METHODS, is_uniform
 from tests.device.driver import start_ray, stop_ray
 from tests.device.process import start_process
+from tests.device.test_workloads import TEXT
 from tests.device.training import resume, train
+from tests.parallelism.test_streaming import describe_module
 from tests.ray.shared import stop_actors
 
 pytestmark = pytest.mark.slow
@@ -91,3 +93,11 @@ def run_together(count, folder):
 def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
     on_driver(stop_actors)
     assert on_driver(run_together, 3, tmp_path) == [""] * 3
+
+
+@pytest.mark.parametrize(
+    "workload", [{"name": "decoder", **TEXT, "hidden": 32, "vocabulary": 256}, describe_module("Convolutional")]
+)
+def test_streaming_on_the_device_changes_no_bit(on_device, on_driver, workload):
+    changes = {"mesh": {"shards": 2}, "workload": workload}
+    assert on_driver(train, changes, **ON_RAY, streaming=True) == on_device(train, changes)

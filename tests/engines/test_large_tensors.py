@@ -1,8 +1,5 @@
 """The fast paths for large tensors change no bits. Lowered thresholds make small models take them."""
 
-import weakref
-from copy import deepcopy
-
 import pytest
 import torch
 from torch import nn
@@ -16,8 +13,12 @@ from simdist.optimizers import adamw_kernel, param_groups
 from simdist.optimizers.adamw import AdamWBase
 from simdist.optimizers.low_rank.variant import LowRankVariant
 from simdist.parallelism import layout
+from simdist.program import mapped_tensors
+from simdist.program.objective import MicroBatch, RngKey
+from simdist.runs.builders import build_task
 from simdist.schedules.every_step import EveryStep, EveryStepProgram
-from simdist.workloads.module_adapter import initial_values, module_task, param_swap, tied_embeddings
+from simdist.workloads.module_adapter import module_task, param_swap, tied_embeddings
+from tests.parallelism.test_streaming import describe_module, make_scenario
 
 
 def build_model():
@@ -71,7 +72,8 @@ def lower_thresholds(monkeypatch, block=5):
     monkeypatch.setattr(param_groups, "_MAPPED_STACK_BYTES", 1)
     monkeypatch.setattr(layout, "_LARGE_PARAMETER", 1)
     monkeypatch.setattr(param_swap, "MIN_SHARED_ELEMENTS", 1)
-    monkeypatch.setattr(initial_values, "MIN_OFFLOADED_BYTES", 1)
+    monkeypatch.setattr(module_task, "MIN_OFFLOADED_BYTES", 1)
+    monkeypatch.setattr(mapped_tensors, "MIN_MAPPED_BYTES", 1)
     monkeypatch.setattr(block_collectives, "_ALIGNMENT", 4)
     monkeypatch.setattr(block_collectives, "_LARGE_BYTES", 1)
     monkeypatch.setattr(adamw_kernel, "MIN_COMPILED_ELEMENTS", 1)
@@ -184,16 +186,13 @@ def test_gradient_of_a_tied_embedding_equals_autograds(lookups, padding, dtype):
     assert torch.equal(compute_gradient(embedding), compute_gradient(None))
 
 
-@pytest.mark.parametrize("writable", [True, False])
-def test_initial_values_are_freed_only_if_they_can_be_read_again(writable, tmp_path, monkeypatch):
+def test_initial_values_leave_memory_after_the_first_pass(monkeypatch):
     lower_thresholds(monkeypatch)
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path if writable else tmp_path / "missing"))
-    values = initial_values.InitialValues({"x": torch.arange(5.0)})
-    reference = weakref.ref(values.read()["x"])
-    values.offload()
-    assert (reference() is None) == writable
-    assert deepcopy(values).read()["x"].tolist() == [0, 1, 2, 3, 4]
-    assert not list(tmp_path.iterdir())
+    task = build_task(make_scenario(False, workload=describe_module("Plain")))
+    expected = task.initial()
+    task.differentiate(expected, {}, MicroBatch(task.batch(0, 1), RngKey(0, 1)), lambda loss: loss)
+    assert all(mapped_tensors.is_mapped(task.read_initial(spec)) for unit in task.units for spec in unit.params)
+    torch.testing.assert_close(task.initial(), expected, rtol=0, atol=0)
 
 
 def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, monkeypatch):

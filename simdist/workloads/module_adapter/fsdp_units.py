@@ -36,11 +36,13 @@ class MeasuredUnits(NamedTuple):
         units: The root unit if it has parameters, then the other units in order of first call, then unused units.
         stretches: The forward pass in execution order, as uninterrupted pieces of the units' calls.
         notes: Messages for the user about uncounted operations and about batches that differ in cost.
+        saved_bytes: The activations that the first batch saves for backward, with two gradients of the largest one.
     """
 
     units: tuple[Unit, ...]
     stretches: tuple[ForwardSegment, ...]
     notes: tuple[str, ...]
+    saved_bytes: int = 0
 
     @property
     def calls(self) -> tuple[str, ...]:
@@ -132,6 +134,7 @@ def measure_units(
         ),
         stretches,
         tuple(note for note in notes if note is not None),
+        passes[0].saved_bytes,
     )
 
 
@@ -147,6 +150,7 @@ class _PassStats(NamedTuple):
         needed: Forward FLOPs of each unit up to the last tensor saved for backward.
         spared: The FLOPs within ``needed`` that selective activation checkpointing does not recompute.
         completions: The points at which gradients became ready.
+        saved_bytes: See :class:`MeasuredUnits`.
     """
 
     calls: tuple[str, ...]
@@ -159,6 +163,7 @@ class _PassStats(NamedTuple):
     needed: Mapping[str, float]
     spared: Mapping[str, float]
     completions: Completions
+    saved_bytes: int
 
     def seen(self, stretches: Sequence[ForwardSegment]) -> RecordedBackward:
         """Return when each gradient became ready, relative to the segments of the forward pass in ``stretches``."""
@@ -199,8 +204,12 @@ def _measure_pass(
     completions = Completions(params, backward, tracker.latest_part)
     #: Unit -> (part that last saved a tensor for backward, that part's FLOPs and spared FLOPs at that time).
     last_saved: dict[str, tuple[int, float, float]] = {}
+    saved: dict[int, int] = {}
 
     def note(x: Tensor) -> Tensor:
+        with torch._C.DisableTorchFunction():
+            if x.layout == torch.strided and not isinstance(x if x._base is None else x._base, nn.Parameter):
+                saved[storage_of(x)] = x.untyped_storage().nbytes()
         part = tracker.current_part()
         last_saved[tracker.parts[part].unit] = part, forward.by_owner[part], forward.spared[part]
         return x
@@ -240,6 +249,7 @@ def _measure_pass(
         needed if saves else sum_by_unit(forward.by_owner, tracker.parts),
         spared,
         completions,
+        sum(saved.values()) + 2 * max(saved.values(), default=0),
     )
 
 

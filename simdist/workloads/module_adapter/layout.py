@@ -81,14 +81,15 @@ class ParamLayout:
 
     def to_module_params(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Undo the splitting and flattening of parameters, skipping those for which a slice is missing."""
-        params = {}
-        for name, parts in self.parts.items():
-            shape = self.module_params[name].shape
-            if name in held:
-                params[name] = held[name].reshape(shape)
-            elif all(part in held for part in parts):
-                params[name] = self._fusions[name].join([held[part] for part in parts], shape)
-        return params
+        present = (name for name, parts in self.parts.items() if name in held or all(part in held for part in parts))
+        return {name: self.join(name, held) for name in present}
+
+    def join(self, name: str, held: Mapping[str, Tensor]) -> Tensor:
+        """Return the value of the module parameter ``name``, given stored tensors that include all of its parts."""
+        shape = self.module_params[name].shape
+        if name in held:
+            return held[name].reshape(shape)
+        return self._fusions[name].join([held[part] for part in self.parts[name]], shape)
 
 
 def match_names(pattern: str, names: Collection[str], what: str, kind: str = "parameter") -> list[str]:

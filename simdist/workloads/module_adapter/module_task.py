@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map
 
 from simdist.compute_types import Checkpointing
 from simdist.errors import RunError
+from simdist.program.mapped_tensors import map_to_file, release_mapped_pages
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
@@ -26,12 +27,13 @@ from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
-from simdist.workloads.module_adapter.initial_values import InitialValues
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
 from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
+from simdist.workloads.module_adapter.module_pager import ModulePager
 from simdist.workloads.module_adapter.module_stages import SplitModule
 from simdist.workloads.module_adapter.norm_layers import replace_running_statistics
+from simdist.workloads.module_adapter.offloaded_trials import OffloadedTrials
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, is_extension_of
 from simdist.workloads.module_adapter.probe import (
@@ -46,11 +48,15 @@ from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding, run_backward
+from simdist.workloads.paging import Pager, make_placeholder
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
 from simdist.workloads.user_objects.module_isolation import Loan
-from simdist.workloads.workload import Footprint, Scores, Task
+from simdist.workloads.workload import Footprint, ParamSpec, Scores, Task
+
+#: The initial parameters of smaller models stay in memory.
+MIN_OFFLOADED_BYTES = 2**27
 
 
 class ModuleTask(Task):
@@ -67,9 +73,12 @@ class ModuleTask(Task):
         find_target: Returns the target of a batch for metrics, or None to use that of the loss.
         loan: The user's objects among the module and the loss, or None if the task is their only holder.
         weighs_labels: Whether training weights each micro-batch by its number of labels.
+        offloaded: The initial values of the module's parameters, if it holds placeholders instead.
     """
 
     skips = True
+    shares_module = True
+    streaming_obstacle: str | None = "the module was built whole"
 
     def __init__(
         self,
@@ -85,6 +94,7 @@ class ModuleTask(Task):
         find_target: Callable[[Any], Any] | None = None,
         loan: Loan | None = None,
         weighs_labels: bool = False,
+        offloaded: Mapping[str, Tensor] | None = None,
     ) -> None:
         self._loan = loan or Loan()
         self._save_tokenizer = save_tokenizer
@@ -109,61 +119,105 @@ class ModuleTask(Task):
         self.label_counter = self._labels if weighs_labels else None
         self._modes = training_modes(module)
         self._training = True
-        self._loader = ModuleStateLoader(module, self._layout)
+        self._loader = ModuleStateLoader(module, self._layout, offloaded)
         self._embedding: nn.Embedding | None = None
-        self._is_probed = False
 
-        self._initial = InitialValues(self._values.copy_values(self._layout.values()))
+        names = unit_names(module, settings.units)
+        trials = None
+        if offloaded is None:
+            self._initial = self._values.copy_values(self._layout.values())
+        else:
+            parts = (part for name, x in offloaded.items() for part in self._layout.split(name, x).items())
+            self._initial = {name: map_to_file(x) for name, x in parts}
+            trials = OffloadedTrials(module, self._values, self._initial, names)
+        page_initial: Callable[[], AbstractContextManager[object]] = trials.page if trials else nullcontext
         #: Initial values of the buffers that training changes, and the values of all other buffers.
         self._changing: dict[str, Tensor] = {}
         self._constants: dict[str, Tensor] = {}
         self._generators: dict[str, tuple[Any, int]] = {}
-        trial = probe_module(self, self._values, self._initial.read(), settings, shapes)
+        with page_initial():
+            trial = probe_module(self, self._values, self._initial, settings, shapes)
         self._constants = {name: x for name, x in trial.buffers.items() if name not in trial.changing}
         self._generators, self._probe_batches = trial.generators, trial.batches
         self._footprints: dict[tuple[object, ...], Sequence[Footprint] | None] = {}
 
         def loss(slot: int, batch: Any) -> Tensor:
             with self.around(draw := RngKey(slot, 1)):
-                return self.run(self._initial.read(), trial.buffers | self._constants, MicroBatch(batch, draw))
+                return self.run(self._initial, trial.buffers | self._constants, MicroBatch(batch, draw))
 
         def loss_of_copy(slot: int, batch: Any, call: Callable[..., Any]) -> Tensor:
             with self.around(RngKey(slot, 1)):
                 return self._loss_caller.loss(call, batch)
 
-        with unfreeze_parameters(module):
+        with page_initial(), unfreeze_parameters(module):
             uses = trial.roles or infer_roles(loss(0, self.batch(0, 1)), self._layout.module_params, module)
         specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
-        start = self._initial.read()
-        self._initial = InitialValues({spec.name: start[spec.name].reshape(spec.shape) for spec in specs})
-        initial_state = {**trial.buffers, **self._initial.read()}
+        start = self._initial
+        self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
+        self._should_map = sum(x.nbytes for x in start.values()) >= MIN_OFFLOADED_BYTES
+        initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
-        names = unit_names(module, settings.units)
 
         def measure(batches: Sequence[Any]) -> MeasuredUnits:
             losses = [partial(loss, slot, batch) for slot, batch in enumerate(batches)]
             copy_losses = [partial(loss_of_copy, slot, batch) for slot, batch in enumerate(batches)]
             on_module = partial(measure_units, module, losses, self._layout.module_params, specs, names)
             # Seed the RNGs for any random numbers that the backward pass draws.
-            with seed_global_rngs(f"{seed}/units"), support_meta_device(self._device), torch.enable_grad():
+            with (
+                seed_global_rngs(f"{seed}/units"),
+                support_meta_device(self._device),
+                torch.enable_grad(),
+                trials.lend() if trials else nullcontext(),
+            ):
                 return on_module() if shapes is None else shapes.measure_units(copy_losses, specs, names, on_module)
 
         costs = ShapeCosts(data, measure, trial.batches, on_shapes=shapes is not None, joins=self.joins)
         self.scale_costs = costs.scale if data.may_vary and self._device.type != "meta" else None
         measured, self.differs_from_plan = costs.reference, costs.unequal
         self.units, self.stretches = measured.units, measured.stretches
+        self._saved_elements = measured.saved_bytes / self._dtype.itemsize
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
         self.notes += () if weighs_labels else self._labels.review(self.batch(slot, 1) for slot in range(4))
         self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)
         self.metrics, self.pools_validation = ("loss",), settings.metrics is not None
         # A library's language model is no classifier, so it needs no pass to find that out.
         if self._device.type != "meta" and (shapes is None or self.pools_validation):
-            with torch.no_grad():
+            with torch.no_grad(), page_initial():
                 self.metrics = self._metrics.detect(self._predict(start, self._changing, x) for x in self.validation)
-        self.load(start, trial.buffers | self._constants)
-        self._is_probed = True
+        if trials and shapes is None:  # a library's model reaches its parameters only through its layers
+            trials.verify(partial(self.batch, 0, 1), partial(self._try_passes, partial(loss, 0)))
+        with page_initial():
+            if trials:
+                self._try_validation()  # in which some models rescale their weights
+                self.streaming_obstacle = None
+            self.load(start, trial.buffers | self._constants)
         if shapes is not None:  # a library's model has no hooks of users on its weights
             self._embedding, self.validates_safely = find_tied_embedding(module), not self.pools_validation
+
+    def _try_passes(self, compute_loss: Callable[[Any], Tensor], batch: Any) -> dict[str, Tensor]:
+        """Differentiate ``batch`` and evaluate a validation batch with the initial values; return the losses."""
+        with self.around(RngKey(0, 1)):
+            loss = run_backward(partial(skip_empty_means, partial(compute_loss, batch)), None)
+        return {"training": loss, **self._try_validation()}
+
+    def _try_validation(self) -> dict[str, Tensor]:
+        constants = dict(self._constants)
+        with torch.no_grad():
+            losses = {f"validation {x[0]}": self.judge(self._initial, self._changing, x) for x in self.validation[:1]}
+        self._constants = constants  # validation may have extended a table, whose size DDP's broadcasts record
+        return losses
+
+    @contextmanager
+    def page_params(
+        self,
+        fetch: Callable[[str], Tensor],
+        collect: Callable[[str, Tensor], None],
+        dtype: torch.dtype,
+        device: torch.device,
+    ) -> Iterator[tuple[Pager, dict[str, Tensor]]]:
+        pager = ModulePager(self._values, self._initial, fetch, collect)
+        with pager.attach(self.module, dtype):
+            yield pager, {name: make_placeholder(x.shape, dtype, device) for name, x in self._initial.items()}
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -193,7 +247,11 @@ class ModuleTask(Task):
         return self.module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
-        return self._values.copy_values(self._initial.read())
+        return {name: x.to(self._device) for name, x in self._values.copy_values(self._initial).items()}
+
+    def read_initial(self, spec: ParamSpec) -> Tensor:
+        release_mapped_pages()  # those of the parameters that were read before
+        return self._initial[spec.name].to(self._device)
 
     def buffers(self) -> dict[str, Tensor]:
         return {name: x.clone() for name, x in self._changing.items()}
@@ -203,7 +261,7 @@ class ModuleTask(Task):
         return {name: x for name, x in self._constants.items() if x.layout == torch.strided}
 
     def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
-        params = {name: values[name] for name in self._initial.shapes}
+        params = {name: values[name] for name in self._initial}
         self._values.load(params, {name: x for name, x in values.items() if name in self._changing})
         return dict(self.module.state_dict())
 
@@ -211,7 +269,7 @@ class ModuleTask(Task):
         """Return the matrices of the fused weights in a state dict, by the names and shapes that workers store."""
         fused = [name for name, parts in self._layout.parts.items() if len(parts) > 1 and name in state]
         parts = {part: x for name in fused for part, x in self._layout.split(name, state[name]).items()}
-        return {part: x.reshape(self._initial.shapes[part]) for part, x in parts.items()}
+        return {part: x.reshape(self._initial[part].shape) for part, x in parts.items()}
 
     def save_config(self, folder: Path) -> None:
         save_adapter(self.module, folder, self.saves_adapter_only)
@@ -255,15 +313,18 @@ class ModuleTask(Task):
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
         @contextmanager
         def trial(slot: int) -> Iterator[Callable[[], Tensor]]:
-            self.load(self._initial.read(), self._changing)
+            self.load(self._initial, self._changing)
             with self.around(RngKey(slot, 1)):
-                yield partial(self.compute_loss, self.batch(slot, 1), self._initial.read())
+                yield partial(self.compute_loss, self.batch(slot, 1), self._initial)
 
         trials = [partial(trial, slot) for slot in range(self._probe_batches)]
         split = SplitModule(self, self._values, *probe_stages(self, self.module, self._layout, starts, trials))
         if self._device.type != "meta":
             split.verify()
         return split.stages
+
+    def estimate_activation_bytes(self, dtype: torch.dtype) -> float:
+        return self._saved_elements * dtype.itemsize
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         def prepare_input(x: Any) -> Any:
@@ -291,9 +352,11 @@ class ModuleTask(Task):
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
     ) -> MicroBatchResult:
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
-        loss = run_backward(lambda: part(skip_empty_means(partial(self.run, params, buffers, micro))), self._embedding)
-        if self._is_probed:
-            self._initial.offload()
+        embedding = None if self._values.pager else self._embedding  # a pager takes each gradient at once
+        loss = run_backward(lambda: part(skip_empty_means(partial(self.run, params, buffers, micro))), embedding)
+        if self._should_map:  # once training has begun, they are rarely needed
+            self._should_map = False
+            self._initial = {name: map_to_file(x) for name, x in self._initial.items()}
         gradients = self._values.pop_gradients(params)
         return MicroBatchResult(
             loss.detach(), gradients, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")

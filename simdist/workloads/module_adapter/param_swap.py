@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 
 from simdist.errors import RunError
+from simdist.program.mapped_tensors import is_mapped
 from simdist.workloads.module_adapter.layout import ParamLayout
 from simdist.workloads.module_adapter.norm_layers import allow_mixed_precision
+from simdist.workloads.paging import Pager, make_placeholder
 
 #: Libraries whose modules keep no views of their parameters.
 _LIBRARIES = ("torch.nn.", "transformers.", "peft.")
@@ -31,10 +34,17 @@ class ModuleStateLoader:
 
     Args:
         layout: The mapping between the module's parameters and the tensors that simdist stores.
+        offloaded: The module's initial parameters, if it holds placeholders instead.
+
+    Attributes:
+        pager: The pager that provides the parameters instead of :meth:`load`, while one is attached.
     """
 
-    def __init__(self, module: nn.Module, held: ParamLayout) -> None:
+    def __init__(self, module: nn.Module, held: ParamLayout, offloaded: Mapping[str, Tensor] | None = None) -> None:
         self._module, self.layout = module, held
+        self.pager: Pager | None = None
+        #: The memory format of each parameter of an offloaded module, which a placeholder does not keep.
+        self._strides = {name: x.stride() for name, x in (offloaded or {}).items()}
         self._versions: dict[str, int] = {}
         self._mixed_precision = False
         # Sharing replaces a parameter's storage, which would detach any view of it that users' code has kept.
@@ -48,12 +58,18 @@ class ModuleStateLoader:
         ``buffers`` may also contain parameters that the forward pass modifies, under the same names as in ``params``.
         """
         self.load_count += 1
-        values = {name: buffers.get(name, x) for name, x in params.items()}
+        values = {} if self.pager else {name: buffers.get(name, x) for name, x in params.items()}
+        if self.pager:
+            self.pager.reached = {}
         with torch.no_grad():
             for name, value in self.layout.to_module_params(values).items():
                 param = self.layout.module_params[name]
                 self._cast(param, value.dtype)
-                if self._may_share and _can_share(param, value):
+                if self._strides:
+                    # Trial passes have shown that the module leaves its parameters unchanged.
+                    is_usable = is_mapped(value) and param.is_cpu and value.stride() == self._strides[name]
+                    param.data = value if is_usable else self.copy_for_param(name, value)
+                elif self._may_share and _can_share(param, value):
                     # Copy-on-write: a module that modifies the parameter gets its own copy first.
                     param.data = torch._lazy_clone(value)
                 else:
@@ -62,6 +78,38 @@ class ModuleStateLoader:
                 self._versions[name] = param._version
             for name in buffers.keys() - params.keys():
                 self._put_buffer(name, buffers[name])
+
+    def copy_for_param(self, name: str, value: Tensor) -> Tensor:
+        """Return a copy of ``value`` on the device and in the memory format of an offloaded module's parameter."""
+        device = self.layout.module_params[name].device
+        strides = self._strides[name]
+        if (value.device, value.stride()) == (device, strides) and _can_share(value, value):
+            return torch._lazy_clone(value)
+        return torch.empty_strided(value.shape, strides, dtype=value.dtype, device=device).copy_(value)
+
+    def unload(self, dtype: torch.dtype) -> None:
+        """Replace the parameters of an offloaded module by placeholders of ``dtype``."""
+        for param in self.layout.module_params.values():
+            self._cast(param, dtype)
+            param.data = make_placeholder(param.shape, dtype, param.device)
+            param.grad = None
+
+    @contextmanager
+    def scale_params(self, params: Mapping[str, Tensor], factor: float) -> Iterator[dict[str, Tensor]]:
+        """Yield what to pass to :meth:`load` for ``params`` with the trainable ones multiplied by ``factor``."""
+
+        def scale(part: str, x: Tensor) -> Tensor:
+            return x * factor if self.layout.is_trainable(part) else x
+
+        if (pager := self.pager) is None:
+            yield {part: scale(part, x) for part, x in params.items()}
+            return
+        fetch = pager.fetch
+        pager.retain(())
+        pager.fetch = lambda part: scale(part, fetch(part))
+        yield dict(params)
+        pager.retain(())
+        pager.fetch = fetch
 
     def copy_values(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of parameter values, of which large ones may share their memory until either side changes."""
@@ -77,7 +125,7 @@ class ModuleStateLoader:
 
     def _cast(self, param: Tensor, dtype: torch.dtype) -> None:
         if param.dtype != dtype:  # mixed precision
-            param.data = param.data.to(dtype)
+            param.data = make_placeholder(param.shape, dtype, param.device) if self._strides else param.data.to(dtype)
             if not self._mixed_precision:
                 allow_mixed_precision(self._module)
                 self._mixed_precision = True
@@ -105,6 +153,8 @@ class ModuleStateLoader:
         Raises:
             RunError: If a parameter that is not in ``params`` has a gradient, which only a pipeline stage can cause.
         """
+        if self.pager:
+            return self.pager.reached
         grads = {}
         for name, param in self.layout.module_params.items():
             if param.grad is not None:
@@ -130,6 +180,8 @@ class ModuleStateLoader:
 
     def modified_params(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Iterator[str]:
         """Yield the names of the parameters modified since :meth:`load`, ignoring those listed in ``buffers``."""
+        if self.pager:  # it compares each parameter when it unloads it
+            return
         loaded = self.layout.to_module_params({k: x for k, x in params.items() if k not in buffers})
         if _match_on_accelerator([(self.layout.module_params[name], value) for name, value in loaded.items()]):
             return

@@ -148,12 +148,12 @@ def probe_module(
     # Weight averaging shows only after the weights change, and clamping only after they change a lot. Meta tensors have
     # no values to scale.
     for factor in (1.01, 10.0) if checks_user_code and not on_meta else ():
-        scaled = {part: x * factor if layout.is_trainable(part) else x for part, x in start.items()}
         modified = []
-        for micro in micros[:2]:
-            with suppress(Exception), torch.no_grad(), task.around(micro.draw):
-                task.run(scaled, buffers, micro)
-            modified.append(_modified_params(values, scaled))
+        with values.scale_params(start, factor) as scaled:
+            for micro in micros[:2]:
+                with suppress(Exception), torch.no_grad(), task.around(micro.draw):
+                    task.run(scaled, buffers, micro)
+                modified.append(_modified_params(values, scaled))
         changing |= _check_modified_params(values, modified)
     generators = _check_repeatable(task, start, buffers, micros[0], losses[0]) if checks_user_code else {}
     if checks_user_code:

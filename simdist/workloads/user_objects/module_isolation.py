@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from simdist.program.mapped_tensors import is_mapped
 from simdist.workloads.callables import call_user_function, resolve_callable
 from simdist.workloads.user_objects.object_graph import ObjectGraph, has_type
 from simdist.workloads.user_objects.object_state import (
@@ -47,16 +48,18 @@ class Loan:
         #: The objects that only the task holds, by ID, until :meth:`borrow`.
         self._private: dict[int, Any] = {}
         self._undo = ExitStack()
+        self._is_active = False
 
     def activate(self) -> None:
         """Give the objects the task's state, until another loan is activated or :func:`return_objects` is called."""
-        if _active.loan is not self and self._objects:
+        if not self._is_active and self._objects:  # a streamed pass calls this from its own thread
             return_objects()
             self._replace_state(self._other)
 
     def _replace_state(self, state: ObjectState) -> None:
         self._other = ObjectState(self._objects)
         _active.loan = self
+        self._is_active = True
         state.restore()
 
     def call(self, path: str, what: str) -> Any:
@@ -103,7 +106,8 @@ class Loan:
         """Move tensors that share a storage to a copy of it, unless nothing else can use that storage."""
         storage = tensors[0].untyped_storage()
         # The storage's Python object is a user too.
-        is_exclusive = storage.resizable() and torch._C._storage_Use_Count(storage._cdata) <= len(tensors) + 1
+        is_own = storage.resizable() or is_mapped(tensors[0])
+        is_exclusive = is_own and torch._C._storage_Use_Count(storage._cdata) <= len(tensors) + 1
         if is_exclusive and all(id(x) in self._private for x in tensors):
             return
         copied = copy_bytes(storage).untyped_storage()
@@ -132,4 +136,5 @@ def return_objects() -> None:
     task_state = ObjectState(loan._objects)
     loan._other.restore()
     _active.loan = None
+    loan._is_active = False
     loan._other = task_state

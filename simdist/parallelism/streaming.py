@@ -1,0 +1,194 @@
+"""Passes that gather, use and free one FSDP unit at a time, so that no worker holds the whole model.
+
+The model runs in a thread, which pauses when it needs a parameter that is not gathered. The worker issues the same
+collectives as with a whole model, and each all-gather lets the thread continue. Only one of the two runs at a time.
+
+A model may need a unit out of turn, for example for a weight penalty. Before each reduction, the workers therefore
+agree on any unit that one of them is waiting for. They gather it with the same encoding, and do not record that.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from simdist.errors import RunError
+from simdist.parallelism.job import Job
+from simdist.parallelism.layout import Layout, Values
+from simdist.parallelism.unit_layout import Piece, UnitLayout
+from simdist.program import Worker
+from simdist.program.objective import MicroBatch, MicroBatchResult, Objective
+from simdist.program.offers import choose_unit
+from simdist.program.program import Donation, Program, ProgramWrapper
+from simdist.program.transfer_labels import DIAGNOSTIC
+from simdist.workloads.paging import STREAMING_REMEDY, Pager
+
+
+class _Abandoned(BaseException):
+    """Unwinds a paused thread whose result is no longer needed."""
+
+
+class UnitStream:
+    """One call of a model on parameters that arrive unit by unit. Use it as a context manager, which ends its thread.
+
+    Args:
+        local: This rank's parameter shards, by name.
+        run: The call, which takes the ``params`` for the task.
+        is_training: Whether the all-gathers use the encoding ``wire.params``.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        layout: Layout,
+        worker: Worker,
+        local: Values,
+        run: Callable[[Values], Any],
+        is_training: bool = False,
+    ) -> None:
+        self._result: Any = None
+        self._job = job
+        self._layout = layout
+        self._worker = worker
+        self._local = local
+        self._indices = {piece.name: index for index, unit in enumerate(layout.units) for piece in unit.pieces}
+        self._encoded = {unit for segment in layout.passes.forward for unit in segment.gathers if is_training}
+        self._gathered: Values = {}
+        self._gradients: Values = {}
+        #: The parameter for which the thread is waiting, or None if it has ended.
+        self._wanted: str | None = None
+        self._error: BaseException | None = None
+        self._is_abandoned = False
+        self._resumed = threading.Semaphore(0)
+        self._paused = threading.Semaphore(0)
+        self._like = job.precision.computing(next(iter(local.values())).new_empty(0))
+        self._pager: Pager
+        self._thread = threading.Thread(target=self._call_model, args=(run,), daemon=True)
+
+    def __enter__(self) -> UnitStream:
+        self._thread.start()
+        self._resume()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_abandoned = True
+        self._resumed.release()
+        self._thread.join()
+        # The pager refers back to this object, so only the garbage collector would free these.
+        self._gathered.clear()
+        self._local = {}
+
+    async def gather(self, unit: UnitLayout) -> None:
+        """All-gather ``unit``, and let the model run until it needs another."""
+        # As with a whole model, a unit that the schedule never calls is not encoded.
+        sender = self._worker.labelled("param_gather" if unit in self._encoded else DIAGNOSTIC, unit.name, "params")
+        full = await self._layout.gather(unit, self._local, sender)
+        self._gathered |= {name: self._job.precision.computing(x) for name, x in full.items()}
+        del full
+        if self._wanted in self._gathered:
+            self._resume()
+
+    def free(self, unit: UnitLayout) -> None:
+        """Drop the full parameters of ``unit``."""
+        for piece in unit.pieces:
+            self._gathered.pop(piece.name, None)
+        self._pager.retain(self._gathered)
+
+    async def take_gradients(self, unit: UnitLayout) -> Values:
+        """Let the model run until the gradients of ``unit`` are complete, and return them. Unused ones are zero."""
+        pieces = [piece for buffer in unit.buffers for piece in buffer]
+        await self._run_until(partial(self._has_gradients, pieces))
+        gradients = {}
+        for piece in pieces:
+            grad = self._gradients.pop(piece.name, None)
+            grad = self._like.new_zeros(piece.full_shape) if grad is None else grad
+            gradients[piece.name] = grad.to(self._job.precision.reduce or grad.dtype)
+        return gradients
+
+    async def finish(self) -> Any:
+        """Let the call run to its end, and return its result. Raise RunError if a gradient has missed its reduction."""
+        await self._run_until(lambda: False)
+        for name in self._gradients:
+            raise RunError(f"the gradient of {name!r} was computed after its reduction; {STREAMING_REMEDY}")
+        return self._result
+
+    def adapt(self, objective: Objective) -> Objective:
+        """Return a copy of ``objective`` that leaves its gradients with this stream, and returns meta tensors."""
+
+        def differentiate(
+            params: Values, buffers: Values, micro: MicroBatch, part: Callable[[Tensor], Tensor]
+        ) -> MicroBatchResult:
+            loss, after = objective.run(params, buffers, micro)
+            loss = part(loss)
+            torch.autograd.backward(loss)
+            return MicroBatchResult(loss.detach(), self._pager.reached, after)
+
+        return objective.override(differentiate=objective.differentiate or differentiate, trained=frozenset())
+
+    def _has_gradients(self, pieces: Iterable[Piece]) -> bool:
+        pager = self._pager
+        # Once backward has begun, a parameter that forward has not used will get no gradient.
+        return bool(pager.reached) and all(p.name in pager.reached or p.name not in pager.used for p in pieces)
+
+    async def _run_until(self, is_done: Callable[[], bool]) -> None:
+        while (index := await choose_unit(None if is_done() else self._indices.get(self._wanted or ""))) is not None:
+            await self.gather(self._layout.units[index])
+            self.free(self._layout.units[index])
+
+    def _resume(self) -> None:
+        self._resumed.release()
+        self._paused.acquire()
+        if self._error is not None:
+            raise self._error
+
+    def _call_model(self, run: Callable[[Values], Any]) -> None:
+        self._resumed.acquire()
+        device = self._like.device
+        try:
+            # The number of threads and the current GPU are settings of each thread.
+            torch.init_num_threads()
+            if device.type == "cuda":
+                torch.cuda.set_device(device)
+            with self._job.task.page_params(
+                self._fetch, self._gradients.__setitem__, self._like.dtype, device
+            ) as paged:
+                self._pager, params = paged
+                self._result = run(params)
+        except BaseException as error:  # the worker raises it
+            self._error = error
+        self._wanted = None
+        self._paused.release()
+
+    def _fetch(self, name: str) -> Tensor:
+        if name not in self._gathered and not self._is_abandoned:
+            self._wanted = name
+            self._paused.release()
+            self._resumed.acquire()
+        if self._is_abandoned:
+            raise _Abandoned
+        return self._gathered[name]
+
+
+class ShardedModelProgram(ProgramWrapper):
+    """Wraps a program whose :meth:`parameters` returns shards, so that engines can gather one tensor at a time."""
+
+    def __init__(self, program: Program, layout: Layout) -> None:
+        self._program = program
+        self._layout = layout
+
+    def accept_donation(self, donation: Donation | None, step: int) -> None:
+        self._program.accept_donation(donation, step)
+
+    async def parameters(self, worker: Worker, state: Any) -> dict[str, Any] | None:
+        model: dict[str, Any] = await self._program.parameters(worker, state) or {}
+        pieces = self._layout.pieces
+        sender = worker.labelled(DIAGNOSTIC, "params", "params")
+        # The tensors of further models are named <model>/<name>.
+        owners = {key: pieces.get(key) or pieces.get(key.partition("/")[2]) for key in model}
+        gather = self._layout.gather_piece
+        return model | {key: partial(gather, piece, model[key], sender) for key, piece in owners.items() if piece}

@@ -1,0 +1,271 @@
+"""Gathering one unit at a time changes no bit and no recorded operation, and no worker holds the whole model."""
+
+import gc
+import threading
+import weakref
+from dataclasses import replace
+
+import pytest
+import torch
+
+import simdist
+from simdist.engines.engine import LocalEngine
+from simdist.errors import RunError
+from simdist.parallelism.layout import Layout
+from simdist.parallelism.streaming import UnitStream
+from simdist.program import together
+from simdist.program.program import ProgramWrapper
+from simdist.results.io.recorder import params_sha256
+from simdist.runs.builders import build_job, build_program, build_task, build_wiring
+from simdist.runs.streaming_choice import explain_whole_model, select_streaming
+from simdist.scenario import Scenario
+from tests.parallelism import streamed_models
+from tests.schedules.test_invariants import CASES as SCHEDULES
+from tests.schedules.test_invariants import configure
+from tests.workloads.architectures import ARCHITECTURES
+
+DECODER = {"name": "decoder", "width": 8, "depth": 3, "heads": 2, "hidden": 12, "vocabulary": 256, "context": 4}
+DECODER |= {"batch": 1, "validation_batches": 3}
+HSDP = {"mesh": {"replicas": 2, "shards": 2}}
+INT8 = {"wire": {"params": "int8", "grads": "int8"}}
+BFLOAT16 = {"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}}
+SETTINGS = {
+    "orth_dion": HSDP | {"optimizer": {"name": "orth_dion", "lr": 0.01, "rank": 2}},
+    "int8": INT8,
+    "bfloat16": BFLOAT16,
+    "tied": {"workload": DECODER | {"tied": True, "positions": "learned", "biases": True}, "mesh": {"shards": 3}},
+    "experts": {"workload": DECODER | {"experts": 3, "active_experts": 1}},
+    "byte_gpt": {"workload": {"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "context": 4, "batch": 1}},
+    "feedback": HSDP
+    | {"compression": {"replicas": {"name": "error_feedback", "codec": "sign"}}, "clip_grad_norm": 0.5},
+    "sam": {"optimizer": {"name": "sam", "lr": 0.01, "base": {"name": "adamw"}}},
+    "accumulate": HSDP | {"accumulate": 2, "accumulate_sync": "shards"},
+    "resident": {"mesh": {"shards": 2, "reshard_after_forward": False}, "wire": {"vectors": "bf16"}},
+    "diloco": HSDP | {"schedule": {"name": "diloco", "every": 2}, "evaluation": {"of": "both", "every": 1}},
+    "ema": {"evaluation": {"ema": 0.5}},
+}
+
+
+def make_scenario(streaming, **settings):
+    """Return a scenario whose task is built as in a Ray actor."""
+    engine = {"name": "ray", "workers_per_actor": 1, "streaming": streaming}
+    base = {"steps": 2, "workload": DECODER, "mesh": {"shards": 2}, "optimizer": {"name": "adamw", "lr": 0.01}}
+    return Scenario.from_dict(base | {"engine": engine} | settings)
+
+
+def describe_module(name, **more):
+    module = streamed_models
+    functions = {"model": getattr(module, name), "loss": module.loss, "dataset": module.data}
+    return {"name": "module", **functions, "batch": 2, "validation_batches": 1, **more}
+
+
+class OwnPrograms(ProgramWrapper):
+    """Gives each worker its own module, as Ray actors with one worker have."""
+
+    def __init__(self, programs):
+        self.programs = programs
+
+    def _enter(self, worker):
+        return self.programs[worker.index % len(self.programs)], worker
+
+    async def parameters(self, worker, state):
+        return await self._enter(worker)[0].parameters(worker, state)
+
+
+def make_job(scenario):
+    return select_streaming(scenario, build_job(scenario, build_task(scenario)), 1)
+
+
+def make_engine(scenario, wrap=lambda program: program):
+    jobs = [make_job(scenario)]
+    if jobs[0].streams and jobs[0].task.shares_module:
+        jobs += [make_job(scenario) for _ in range(1, scenario.workers)]
+    assert jobs[0].streams == scenario.engine.streaming
+    program = wrap(OwnPrograms([build_program(scenario, job) for job in jobs]))
+    return LocalEngine.inline(program, scenario.mesh.shape, build_wiring(scenario), scenario.seed)
+
+
+def train(streaming, wrap=lambda program: program, **settings):
+    scenario = make_scenario(streaming, **settings)
+    with make_engine(scenario, wrap) as engine:
+        return list(engine.steps(1, scenario.steps)), params_sha256(engine.parameters())
+
+
+@pytest.mark.sample(5)
+@pytest.mark.parametrize("name", SETTINGS)
+def test_a_streamed_decoder_gives_the_same_bits_and_operations(name):
+    assert train(True, **SETTINGS[name]) == train(False, **SETTINGS[name])
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("Penalized", INT8),
+        ("Routed", INT8 | {"steps": 4}),
+        ("Encoder", {}),
+        ("Frozen", {}),
+        ("Convolutional", {}),
+        *(pytest.param(name, {}, marks=pytest.mark.slow) for name in ("Tied", "Looped", "Recurrent")),
+        *(pytest.param(name, INT8, marks=pytest.mark.slow) for name in ("Checkpointed", "Reentrant")),
+        pytest.param("Convolutional", BFLOAT16, marks=pytest.mark.slow),
+    ],
+)
+def test_a_streamed_module_gives_the_same_bits_and_operations(name, settings):
+    settings = settings | {"workload": describe_module(name)}
+    assert train(True, **settings) == train(False, **settings)
+
+
+def test_a_split_weight_is_streamed():
+    workload = describe_module("Plain", split={"blocks.*.0.weight": 3})
+    assert train(True, workload=workload) == train(False, workload=workload)
+
+
+@pytest.mark.slow
+@pytest.mark.limit(4)
+@pytest.mark.parametrize(("name", "lora"), [("llama", 2), *((name, None) for name in ARCHITECTURES)])
+def test_a_streamed_transformers_model_gives_the_same_bits_and_operations(name, lora, monkeypatch):
+    def resume(stream):
+        """Give each worker its own global generator, as it has in its own actor."""
+        with torch.random.fork_rng():
+            torch.set_rng_state(getattr(stream, "rng_state", torch.get_rng_state()))
+            original(stream)
+            stream.rng_state = torch.get_rng_state()
+
+    original = UnitStream._resume
+    monkeypatch.setattr(UnitStream, "_resume", resume)
+    workload = {"name": "transformers", "model": name, "config": ARCHITECTURES[name].config, "lora": lora}
+    workload |= {"context": 8, "batch": 1, "validation_batches": 1}
+    assert train(True, workload=workload) == train(False, workload=workload)
+
+
+@pytest.mark.slow
+@pytest.mark.limit(6)
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if configure(name).lockstep])
+def test_every_lockstep_schedule_gives_the_same_bits_and_operations(name):
+    settings = configure(name, workload=DECODER | {"depth": 2}, steps=4).to_dict()
+    del settings["engine"]
+    assert train(True, **settings) == train(False, **settings)
+
+
+@pytest.mark.slow
+def test_actors_that_stream_and_resume_a_module_with_dropout_equal_one_process(tmp_path, warm_actors):
+    settings = {"workload": describe_module("Dropped"), "checkpoint": {"every": 2}}
+    expected = simdist.run(make_scenario(False, **settings, steps=4, engine={}), tmp_path / "inline", progress=False)
+    simdist.run(make_scenario(True, **settings), tmp_path / "ray", progress=False)
+    found = simdist.resume(tmp_path / "ray", steps=4, progress=False)
+    for key in ("params_sha256", "ledger_sha256", "final_val_loss", "simulated_seconds"):
+        assert found.summary[key] == expected.summary[key]
+    torch.testing.assert_close(
+        dict(simdist.load(tmp_path / "ray").parameters), dict(expected.parameters), rtol=0, atol=0
+    )
+
+
+@pytest.mark.parametrize("workload", [DECODER, describe_module("Plain")], ids=["decoder", "module"])
+def test_a_process_holds_the_parameters_and_gradients_of_one_block(monkeypatch, workload):
+    alive = weakref.WeakKeyDictionary()
+    counts = []
+
+    def note(values):
+        alive.update({x.untyped_storage(): name.split(".")[1] for name, x in values.items() if "blocks" in name})
+        counts.append(len(set(alive.values())))
+        return values
+
+    async def gather(*arguments):
+        return note(await original_gather(*arguments))
+
+    async def take_gradients(stream, unit):
+        note(stream._gradients)
+        note(dict(stream._pager._params[key] for key in stream._pager._loaded))
+        return await original_take(stream, unit)
+
+    original_gather = Layout.gather
+    original_take = UnitStream.take_gradients
+    monkeypatch.setattr(Layout, "gather", gather)
+    monkeypatch.setattr(UnitStream, "take_gradients", take_gradients)
+    scenario = make_scenario(True, workload=workload)
+    with make_engine(scenario) as engine:
+        list(engine.steps(1, scenario.steps))
+        assert max(counts) == 1
+        assert all(len(part[0]) <= 1 for part in engine._block.iter_parameters())
+
+
+def test_passes_that_run_beside_other_transfers_keep_their_operations():
+    class Overlapping(ProgramWrapper):
+        def __init__(self, program):
+            self._program = program
+
+        async def step(self, worker, state, step):
+            async def send():
+                for _ in range(20):
+                    await worker.labelled("outer_sync", "x", "grads").mesh.shards.sum(torch.ones(1))
+
+            return (await together(self._program.step(worker, state, step), send()))[0]
+
+        async def parameters(self, worker, state):
+            return await self._program.parameters(worker, state)
+
+    def run(streaming):
+        scenario = make_scenario(streaming)
+        program = Overlapping(build_program(scenario, replace(make_job(scenario), evaluates_shards=False)))
+        with LocalEngine.inline(program, scenario.mesh.shape, build_wiring(scenario), 0) as engine:
+            return list(engine.steps(1, 2))
+
+    assert run(True) == run(False)
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        ("Clamped", "'head.bias'"),
+        ("Rescaling", "modifies its parameter 'head.weight'"),
+        ("Aliased", "view of its parameter 'head.weight'"),
+        ("Caching", "view of its parameter 'head.weight'"),
+        ("ReentrantLoop", "several backward passes"),
+        ("OwnHooks", "changes the loss or gradient"),
+    ],
+)
+def test_a_module_that_cannot_be_paged_is_built_whole(name, reason):
+    scenario = make_scenario(True, workload=describe_module(name))
+    job = build_job(scenario, build_task(scenario))
+    assert reason in explain_whole_model(scenario, job, 1)
+    expected = build_task(make_scenario(False, workload=describe_module(name)))
+    assert job.task.units == expected.units
+    assert params_sha256(job.task.initial()) == params_sha256(expected.initial())
+
+
+def test_an_offloaded_module_can_still_train_whole():
+    settings = {"workload": describe_module("Convolutional")}
+    scenario = make_scenario(True, **settings)
+    program = build_program(scenario, build_job(scenario, build_task(scenario)))
+    with LocalEngine.inline(program, scenario.mesh.shape, build_wiring(scenario), 0) as engine:
+        assert (list(engine.steps(1, 2)), params_sha256(engine.parameters())) == train(False, **settings)
+
+
+@pytest.mark.parametrize("error", [ValueError("from the model"), RunError("from the model")])
+def test_an_error_in_one_workers_pass_is_raised_and_ends_all_threads(monkeypatch, error):
+    calls = iter(range(10))
+
+    def fail(*arguments):
+        if next(calls) == 3:
+            raise error
+        return original(*arguments)
+
+    threads = threading.active_count()
+    with make_engine(make_scenario(True)) as engine:
+        original = simdist.workloads.decoder.DecoderTask._apply_block
+        monkeypatch.setattr(simdist.workloads.decoder.DecoderTask, "_apply_block", fail)
+        with pytest.raises(type(error), match="from the model"):
+            next(engine.steps(1, 1))
+    assert threading.active_count() == threads
+
+
+@pytest.mark.parametrize("workload", [DECODER, describe_module("Plain")], ids=["decoder", "module"])
+def test_a_step_frees_the_old_parameters_without_the_garbage_collector(workload):
+    with make_engine(make_scenario(True, workload=workload)) as engine:
+        old = [weakref.ref(x.untyped_storage()) for state in engine.states for x in state.params]
+        gc.disable()
+        try:
+            next(engine.steps(2, 2))
+            assert not any(reference() for reference in old)
+        finally:
+            gc.enable()
