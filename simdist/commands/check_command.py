@@ -11,8 +11,10 @@ from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.unused_settings import drop_shared_notes
-from simdist.runs.builders import build_job, build_task
+from simdist.runs.builders import assign_actor_blocks, build_job, build_task
+from simdist.runs.process_memory import estimate_heap_slack, estimate_tensor_bytes
 from simdist.runs.relaunch import describe_command
+from simdist.runs.streaming_choice import explain_whole_model, select_streaming
 from simdist.runs.sweep.naming import value_label
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.runs.timing_builders import build_step_simulator
@@ -21,11 +23,13 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, parse_set, read_data
+from simdist.scenario.size_limits import estimate_memory
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.rungs import expand_rungs
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
+from simdist.units import format_size
 from simdist.workloads.data.record_batches import RecordBatches
 
 if TYPE_CHECKING:
@@ -105,6 +109,7 @@ def check_scenario(scenario: Scenario) -> str:
     labels, notes = data.survey(job.notes) if isinstance(data, RecordBatches) else ([], list(job.notes))
     lines = [
         f"# workers: {scenario.workers} ({mesh.shape})",
+        *_describe_memory(scenario, job),
         f"# codecs: {codecs_used}",
         f"# parameters: {sum(sizes):,} in {len(sizes)} tensors and {len(task.units)} units",
         *(f"#   {line}" for line in _parameter_table(task, job)),
@@ -112,6 +117,24 @@ def check_scenario(scenario: Scenario) -> str:
         *(f"# note: {note}" for note in notes),
     ]
     return scenario.to_yaml() + "\n".join(lines)
+
+
+def _describe_memory(scenario: Scenario, job: Job) -> list[str]:
+    """Return comments that say whether workers stream the model, and how much memory each process needs."""
+    is_ray = scenario.engine.name == "ray"
+    workers = max(map(len, assign_actor_blocks(scenario))) if is_ray else scenario.workers
+    reason = explain_whole_model(scenario, job, workers)
+    job = select_streaming(scenario, job, workers)
+    path = f"the whole model, because {reason}" if reason else "one unit at a time"
+    if job.streams and not job.evaluates_shards:
+        path += ", but the whole model for validation and the final model"
+    if (size := estimate_tensor_bytes(scenario, job, workers)) is not None:
+        size += estimate_heap_slack(scenario, job, workers)
+        amount = f"about {format_size(size, 2)}, beside Python, torch and the data"
+    else:
+        amount = "unknown" if job.streams else f"at least {format_size(max(estimate_memory(scenario, workers)), 2)}"
+    holder = f"per actor of {workers} worker{'s' * (workers > 1)}" if is_ray else "of the process"
+    return [f"# gathers: {path}", f"# memory {holder}: {amount}"]
 
 
 def _parameter_table(task: Task, job: Job) -> list[str]:
