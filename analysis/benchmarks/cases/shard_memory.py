@@ -1,0 +1,38 @@
+"""Compare the memory of a Ray actor that holds one shard with that of a real FSDP2 rank."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+
+from analysis.benchmarks.case import Case, Metric, Question, Side, Size, side_command
+
+METRICS = (
+    Metric("Memory of an actor", itemgetter("worker_bytes"), "B"),
+    Metric("Memory of the driver", itemgetter("driver_bytes"), "B", relative=False),
+)
+MODELS = {"decoder": "Decoder", "llama": "Hugging Face Llama"}
+OPTIMIZERS = {"adamw": "AdamW", "orth_dion": "Orth-Dion"}
+
+
+def case(size: Size) -> Case:
+    width = 160 if size.quick else 640
+    sides = []
+    questions = []
+    for shards in (2,) if size.quick else (4, 8):
+        peer = f"fsdp2-{shards}"
+        command = side_command("shard_memory", "fsdp2", width, "--shards", shards)
+        sides.append(Side(peer, command, "FSDP2 with AdamW on gloo", threads=1))
+        for model, model_title in MODELS.items():
+            for optimizer, optimizer_title in OPTIMIZERS.items():
+                name = f"{model}-{optimizer}-{shards}"
+                command = side_command("shard_memory", model, width, "--shards", shards, "--optimizer", optimizer)
+                sides.append(Side(name, command, "a whole run with one worker per actor", threads=1))
+                questions.append(Question(f"{model_title}, {optimizer_title}, {shards} shards", name, peer, METRICS))
+    return Case(
+        name="shard_memory",
+        says="the peak memory of an actor over a whole run, against a rank of FSDP2",
+        sides=tuple(sides),
+        questions=tuple(questions),
+        rounds=1,
+        limit_seconds=1200.0,
+    )
