@@ -31,6 +31,7 @@ async def measure_update_bytes(layout: Layout, worker: Worker, state: WorkerStat
             named = a.worker(worker).labelled("optimizer", a.stack.title, method=a.rule.name)
             assignments.append(a)
             updates.append(apply_update(a, x, grad, rule, a.rule.lr, named, Donation() if is_in_place else None))
-    with LiveMemoryTracker([*grads, *iter_tensors(state)]) as tracker:
+    tracker = LiveMemoryTracker([*grads, *iter_tensors(state)])
+    with tracker:
         await update_together(assignments, updates, worker, MAX_CONCURRENT_BATCHES if layout.batched else None)
     return tracker.peak
