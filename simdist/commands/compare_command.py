@@ -19,7 +19,8 @@ from simdist.results.compare.warnings import (
     describe_memory_shortages,
     describe_mesh_changes,
     describe_revisions,
-    describe_unused_settings,
+    describe_training_notes,
+    explain_one_replica,
 )
 from simdist.results.config_diff import diff_configs
 from simdist.results.imported_losses import describe_files
@@ -65,7 +66,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
-    notices += describe_unused_settings([first, second]) + describe_memory_shortages([first, second])
+    notices += explain_one_replica({"A": first, "B": second})
+    notices += describe_training_notes([first, second]) + describe_memory_shortages([first, second])
     notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     notices += [
         f"The times of {run.label} are planned, and its losses were {describe_files([run.summary])}."

@@ -101,7 +101,7 @@ def scenario() -> Scenario:
         $workload
         # $meaning
         mesh=MeshSettings(replicas=$replicas, shards=$shards$one_hop),
-        # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02) and Dion(lr=0.02, rank=16)
+        # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02, auxiliary=AdamW(lr=0.003))
         optimizer=AdamW(lr=0.003),
         # encoding of communicated tensors: `simdist list codecs`
         wire=WireSettings(params="bf16", grads="fp32"),

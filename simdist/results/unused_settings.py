@@ -12,6 +12,8 @@ from typing import Any
 
 #: The words by which such a note is recognized, also in the ``environment.json`` of a stored run.
 UNUSED = "has no effect on any transfer"
+#: Likewise for the note on an optimizer whose compression is unused, because the mesh has one replica.
+NEEDS_REPLICAS = "saves bytes only between replicas"
 
 
 def parse_unused_key(note: str) -> str | None:

@@ -10,6 +10,7 @@ from simdist.codecs.config import get_cached_codec, iter_codec_settings
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+from simdist.results.unused_settings import NEEDS_REPLICAS
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -60,8 +61,8 @@ def _note_factors(scenario: Scenario, job: Job) -> Iterator[str]:
     has_matrices = any(param.role == "matrix" and param.moves for unit in job.task.units for param in unit.params)
     if replaces_all_reduce and has_matrices and scenario.mesh.replicas == 1 and scenario.mesh.shards > 1:
         yield (
-            f"optimizer: {rule.name} saves bytes only between replicas. With one replica, shards still reduce whole "
-            "gradients, so it sends more than AdamW; see mesh.replicas"
+            f"optimizer: {rule.name} {NEEDS_REPLICAS}. With one replica, shards still reduce whole gradients, so "
+            "it sends more than AdamW; see mesh.replicas"
         )
     if not isinstance(rule, LowRankOptimizer):
         return

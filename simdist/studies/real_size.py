@@ -20,7 +20,7 @@ from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import compare_plans
 from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.conditions import BATCH, MODEL, TUNING, is_declared
+from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
@@ -254,7 +254,8 @@ def _add_study(
     size = f" with {format_count(parameters)} parameters" if parameters else ""
     size += f", on the rung {study.rung.label}" if study.rung else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
-    notes = [*notes, *(one.describe() for one in study.data.differences if one.condition in (MODEL, BATCH, TUNING))]
+    on_losses = (MODEL, BATCH, AUXILIARY_RATE, TUNING)
+    notes = [*notes, *(one.describe() for one in study.data.differences if one.condition in on_losses)]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
         notes.append(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "

@@ -56,7 +56,13 @@ from simdist.results.compare.timings import (
     rank_on_grid,
 )
 from simdist.results.compare.traffic import measure_traffic
-from simdist.results.compare.warnings import describe_revisions, list_caveats, list_target_caveats, list_warnings
+from simdist.results.compare.warnings import (
+    describe_revisions,
+    explain_one_replica,
+    list_caveats,
+    list_target_caveats,
+    list_warnings,
+)
 from simdist.results.imported_losses import describe_origin
 from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished, label_found_runs
 from simdist.results.io.schemas import Column
@@ -280,8 +286,9 @@ class Comparison:
 
     @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede any verdict: which conditions differ, and which were made equal."""
-        return [*(difference.describe() for difference in self.data.differences), *filter(None, [self.alignment])]
+        """The sentences that precede any verdict: what the mesh rules out, and the unequal or aligned conditions."""
+        differences = [difference.describe() for difference in self.data.differences]
+        return [*explain_one_replica(self.first_runs), *differences, *filter(None, [self.alignment])]
 
     @property
     def fixed_upload(self) -> bool:

@@ -60,10 +60,15 @@ LAYOUT = Condition(
     ("mesh", "accumulate", "accumulate_sync", "activation_checkpointing", "workload.batch"),
     "Give all methods the same {key}.",
 )
+AUXILIARY_RATE = Condition(
+    "auxiliary rate",
+    (),
+    "The default of optimizer.auxiliary.lr does not follow optimizer.lr, so set it or tune it.",
+)
 TUNING = Condition("tuning", (), "Tune all methods until their best values lie inside the grid, as simdist study does.")
 TIMING = Condition("timing", ("network", "compute", "overlap"), "Align them with {option} {key}=VALUE.")
 #: All conditions, in the order in which their differences are stated.
-CONDITIONS = (TIMING, MODEL, BATCH, TOKENS, OVERLAP, CONNECTIONS, LAYOUT, TUNING)
+CONDITIONS = (TIMING, MODEL, BATCH, TOKENS, OVERLAP, CONNECTIONS, LAYOUT, AUXILIARY_RATE, TUNING)
 
 
 class Amount(NamedTuple):

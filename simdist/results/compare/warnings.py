@@ -13,12 +13,13 @@ from simdist.communication.ledger import describe_padding_share
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.grouping import group_by
-from simdist.results.compare.labels import list_labels
+from simdist.results.compare.labels import join_labels, list_labels
 from simdist.results.compare.loss_metrics import Target, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.privacy import list_privacy_caveats
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import hash_results
+from simdist.results.config_diff import is_within
 from simdist.results.imported_losses import describe_estimate
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.environment import latest_fingerprint
@@ -26,7 +27,7 @@ from simdist.results.io.run_reader import Run
 from simdist.results.io.tuning_file import TuningRecord, quick_study_name
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.numerics import infer_revision, list_corrections
-from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
+from simdist.results.unused_settings import NEEDS_REPLICAS, drop_shared_notes
 from simdist.timing.compute.uncertainty import find_compute_range, is_estimated, read_speed_settings
 
 #: numerics fingerprint entries to compare; the thread count follows from the engine, which the report shows
@@ -78,7 +79,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
             "time or bytes."
         )
     messages += _attribute_notes({run: run.summary.get("notes", ()) for run in runs})
-    messages += describe_unused_settings(trained)
+    messages += describe_training_notes(trained)
     for run in runs:
         samples = [run.summary.get("estimated_from_steps"), *(one.estimated_from_steps for one in run.retimed)]
         messages += [f"{run.label}: {note}." for note in describe_estimate(min(filter(None, samples), default=None))]
@@ -102,12 +103,35 @@ def describe_memory_shortages(runs: Sequence[Run]) -> list[str]:
     return _attribute_notes({run: describe_memory_shortage(run.summary) for run in runs})
 
 
-def describe_unused_settings(runs: Sequence[Run]) -> list[str]:
-    """Return a warning for each setting, such as a codec, that runs did not use, unless it serves the others."""
-    stored = [run.training_environment.get("notes") for run in runs]
-    unused = [[*filter(parse_unused_key, map(str, notes))] if isinstance(notes, list) else [] for notes in stored]
-    shown = drop_shared_notes([(run.scenario, notes) for run, notes in zip(runs, unused, strict=True)])
+def describe_training_notes(runs: Sequence[Run]) -> list[str]:
+    """Return the notes that were printed before the runs trained, as far as they concern a comparison."""
+    notes = [[note for note in _read_notes(run) if _concerns_comparison(run, note)] for run in runs]
+    shown = drop_shared_notes([(run.scenario, own) for run, own in zip(runs, notes, strict=True)])
     return _attribute_notes(dict(zip(runs, shown, strict=True)))
+
+
+def _read_notes(run: Run) -> list[str]:
+    notes = run.training_environment.get("notes")
+    return [*map(str, notes)] if isinstance(notes, list) else []
+
+
+def _concerns_comparison(run: Run, note: str) -> bool:
+    """Return False for a note on the engine or on a retimed setting, and for that of :func:`explain_one_replica`."""
+    key = note.partition(":")[0]
+    return NEEDS_REPLICAS not in note and not is_within(key, ("engine", *run.changes))
+
+
+def explain_one_replica(runs: Mapping[str, Run]) -> list[str]:
+    """Return why methods, given by label, that compress only between replicas save nothing, and what would."""
+    labels = [label for label, run in runs.items() if any(NEEDS_REPLICAS in note for note in _read_notes(run))]
+    if not labels:
+        return []
+    explanation = (
+        f"On one replica, {join_labels(labels, limit=3)} cannot send less than AdamW at equal bits: shards exchange "
+        "whole parameters and gradients, and low rank saves bytes only between replicas (mesh.replicas). Fewer bits do "
+        "save bytes: wire.params=int8 and wire.grads=int8 send about a quarter of float32, or half of bf16."
+    )
+    return [explanation]
 
 
 def _attribute_notes(notes: Mapping[Run, Sequence[str]]) -> list[str]:
@@ -115,7 +139,8 @@ def _attribute_notes(notes: Mapping[Run, Sequence[str]]) -> list[str]:
     messages = []
     for note in dict.fromkeys(note for own in notes.values() for note in own):
         text = "".join(letter if letter.isprintable() else " " for letter in note)
-        messages.append(f"{_labels([run for run in notes if note in notes[run]])}: {text}.")
+        runs = [run for run in notes if note in notes[run]]
+        messages.append(f"{_labels(runs)}: {text.removesuffix('.')}.")
     return messages
 
 
