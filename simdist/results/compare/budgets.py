@@ -7,10 +7,11 @@ loss, time and bytes are those of that budget's own run, so that every compariso
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -45,10 +46,10 @@ def merge_budgets(runs: Sequence[Run]) -> list[Run]:
 
     Nothing is merged unless some method is present at several budgets.
     """
-    has_budgets = cache(_has_budgets)
+    read_study = cache(_read_study)
     groups: dict[Run | tuple[Path, str], list[Run]] = {}
     for run in runs:
-        if has_budgets(file := get_study_file(run)):
+        if read_study(file := get_study_file(run)).get("budgets"):
             settings = canonical_json({**run.scenario, **dict.fromkeys(_FREE_KEYS)})
             groups.setdefault((file, settings), []).append(run)
         else:
@@ -58,11 +59,23 @@ def merge_budgets(runs: Sequence[Run]) -> list[Run]:
     return [run for key, group in groups.items() for run in (group if isinstance(key, Run) else _merge_method(group))]
 
 
-def _has_budgets(file: Path) -> bool:
+def read_study_target(runs: Sequence[Run]) -> float | None:
+    """Return the target loss of the studies to which the runs belong, if all runs have the same."""
+    read_study = cache(_read_study)
+    targets = set()
+    for run in runs:
+        study = read_study(get_study_file(run))
+        # A user's own study.yaml may lie beside a folder of unrelated runs.
+        is_member = isinstance(study.get("methods"), dict) and run.saved.get("label") in study["methods"]
+        targets.add(study["target"] if is_member and isinstance(study.get("target"), int | float) else None)
+    return targets.pop() if len(targets) == 1 else None
+
+
+def _read_study(file: Path) -> Mapping[str, Any]:
     try:
-        return file.is_file() and bool(read_yaml(file).get("budgets"))
+        return read_yaml(file) if file.is_file() else {}
     except InputError:  # the runs are still valid, and are labeled by their steps
-        return False
+        return {}
 
 
 def _merge_method(runs: Sequence[Run]) -> list[Run]:

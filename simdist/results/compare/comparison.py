@@ -18,13 +18,14 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from simdist.results.compare.assumptions import describe_unshown_retimings, select_retimings
-from simdist.results.compare.budgets import merge_budgets
+from simdist.results.compare.budgets import merge_budgets, read_study_target
 from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, add_significance, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.link_use import LinkUse
 from simdist.results.compare.loss_metrics import (
+    STUDY_TARGET_RULE,
     USER_TARGET_RULE,
     CurveKind,
     LossKind,
@@ -541,6 +542,8 @@ def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Seq
     drawn = [run for method in shown for run in method.runs]
     if isinstance(target, str):
         chosen_target = parse_target(target, drawn)
+    elif target is None and (stored := read_study_target(drawn)) is not None:
+        chosen_target = replace(choose_target(drawn, stored), rule=STUDY_TARGET_RULE)
     else:
         chosen_target = choose_target(drawn, target, baseline.runs if baseline in shown and len(shown) > 1 else ())
     shared = share_target(shown, chosen_target)

@@ -18,6 +18,8 @@ from simdist.results.io.schemas import Column
 LossKind: TypeAlias = 'Literal["validation", "training"]'
 #: :attr:`Target.rule` of a user-specified target
 USER_TARGET_RULE = "set by the user"
+#: likewise, of the target in a study's settings
+STUDY_TARGET_RULE = "set by the study"
 #: column of a run merged from token budgets: the smoothed training loss with which each budget ends
 FINAL_TRAIN_LOSS = "budget_final_train_loss"
 #: Targets are shown with four digits. With no more than those, ``--target`` reproduces what the page shows.
@@ -262,7 +264,7 @@ class Target:
 
     @property
     def by_hand(self) -> bool:
-        return self.rule == USER_TARGET_RULE
+        return self.rule in (USER_TARGET_RULE, STUDY_TARGET_RULE)
 
     @property
     def text(self) -> str:

@@ -12,7 +12,7 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.results.compare.budgets import get_study_file
-from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
+from simdist.results.compare.loss_metrics import STUDY_TARGET_RULE, Target, choose_target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.io.batch_sizes import read_mean_batch_size
@@ -101,10 +101,11 @@ def get_baseline(comparison: Comparison) -> Method:
 def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     """Return the loss at which multipliers are measured, and the tokens that the baseline needs for it.
 
-    A target set by the user takes precedence. Otherwise, with budgets, it is the baseline's mean final loss at budget 1
-    (the study's own ``steps``). The report's default target is the loss of the largest budget, which no method that
-    needs more tokens than the baseline could reach. Without budgets, it is the report's target. The baseline's
-    tokens are interpolated for each seed as a rival's are, so that a copy of the baseline has the multiplier 1.
+    A target set by the user takes precedence, and so does a study's own if it lies within the baseline's losses.
+    Otherwise, with budgets, it is the baseline's mean final loss at budget 1 (the study's own ``steps``). The report's
+    default target is the loss of the largest budget, which no method that needs more tokens than the baseline could
+    reach. Without budgets, it is the report's target. The baseline's tokens are interpolated for each seed as a rival's
+    are, so that a copy of the baseline has the multiplier 1.
 
     Raises:
         InputError: as :func:`measure_token_multipliers`.
@@ -114,6 +115,8 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     if not target.exists:
         raise InputError(f"token multipliers need a target loss, but {target.rule}")
     tokens = _accumulate_tokens(comparison)
+    if target.rule == STUDY_TARGET_RULE and _measure(baseline, tokens, target, 1.0).bound:
+        target = choose_target(comparison.shown_runs, baseline=baseline.runs)
     if not target.by_hand and _get_source(baseline) == "budgets":
         target = _aim_at_unit_budget(baseline, target)
         return target, _measure(baseline, tokens, target, 1.0).value

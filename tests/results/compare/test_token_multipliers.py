@@ -87,3 +87,22 @@ def test_a_target_takes_precedence_if_the_baseline_reaches_it(write_method, tmp_
     assert measure_token_multipliers(compare([tmp_path], loss(40, 0.02)))["sgd"].value == pytest.approx(2)
     with pytest.raises(InputError, match=r"--target.*1\.01"):
         measure_token_multipliers(compare([tmp_path], 1.01))
+
+
+@pytest.mark.parametrize(
+    ("methods", "stored", "given", "reported", "reference"),
+    [
+        ("{adamw: {}, muon: {}}", 2.5, None, 2.5, 2.5),
+        ("{adamw: {}, muon: {}}", 2.5, 3.0, 3.0, 3.0),
+        ("{adamw: {}, muon: {}}", 1.2, None, 1.2, loss(100, 0.02)),
+        ("{adamw: {}}", 2.5, None, loss(100, 0.02), loss(100, 0.02)),
+    ],
+    ids=["kept", "overridden", "missed by the baseline", "another study"],
+)
+def test_a_folder_keeps_the_target_of_its_study(write_method, tmp_path, methods, stored, given, reported, reference):
+    (tmp_path / "study.yaml").write_text(f"{{methods: {methods}, target: {stored}}}")
+    write_method("adamw", [0.02])
+    write_method("muon", [0.04])
+    comparison = compare([tmp_path], given)
+    assert comparison.target.loss == pytest.approx(reported)
+    assert choose_reference(comparison)[0].loss == pytest.approx(reference)
