@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from simdist.compat.compute_settings import normalize_software, upgrade_compute
 from simdist.settings import validate_stored_fields
-from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
+from simdist.timing.compute.device_specs import CUSTOM_GPU, devices
 from simdist.timing.compute.settings import ComputeSettings
 
 
@@ -39,7 +39,7 @@ BY_SOFTWARE: Mapping[str, ComputeRange] = {
 }
 #: The further factors for a GPU whose kernel rates are guessed.
 GUESSED_RATES = ComputeRange(0.8, 1.25)
-#: The default MFU on a ``custom`` device. Published steps reach up to twice that share of the peak.
+#: The default MFU on ``cpu-core`` or a ``custom`` device. Published steps reach up to twice that share of the peak.
 GUESSED_MFU = ComputeRange(0.5, 1.6)
 #: A launched model that is not a transformer. This is a guess, because no such run was fitted.
 UNFITTED_MODEL = ComputeRange(0.5, 2.5)
@@ -69,7 +69,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
 
 
 def _guesses_mfu(compute: ComputeSettings) -> bool:
-    return compute.device == CUSTOM and compute.software is not None and not compute.uses_mfu
+    return compute.sheet.kernels is None and compute.software is not None and not compute.uses_mfu
 
 
 def is_estimated(compute: ComputeSettings) -> bool:
