@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from pathlib import Path
@@ -23,6 +24,8 @@ _RESERVED_STYLES = {
     "MuLoCo": 6,
     "SparseLoCo": 8,
 }
+#: A label may state its method's bits, as in ``4-bit Muon`` or ``Muon, 4-bit``.
+_BITS = re.compile(r"^\d+-bit |, \d+-bit$")
 
 
 def choose_style_indices(labels: Sequence[str]) -> list[int]:
@@ -32,10 +35,16 @@ def choose_style_indices(labels: Sequence[str]) -> list[int]:
     [0, 1, 2]
     >>> choose_style_indices(["Muon", "mine", "AdamW"])
     [1, 2, 0]
+    >>> choose_style_indices(["Orth-Dion, 4-bit", "8-bit Muon", "16-bit Muon", "8-bit Dion", "Dion"])
+    [3, 1, 0, 4, 2]
     """
-    owners = {_RESERVED_STYLES[label]: label for label in reversed(labels) if label in _RESERVED_STYLES}
+    owners: dict[int, str] = {}
+    for label in sorted(labels, key=lambda label: label not in _RESERVED_STYLES):
+        if (method := _BITS.sub("", label)) in _RESERVED_STYLES:
+            owners.setdefault(_RESERVED_STYLES[method], label)
+    reserved = {label: index for index, label in owners.items()}
     free = (index for index in count() if index not in owners)
-    return [_RESERVED_STYLES[label] if label in owners.values() else next(free) for label in labels]
+    return [reserved[label] if label in reserved else next(free) for label in labels]
 
 
 def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
