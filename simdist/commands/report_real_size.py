@@ -15,8 +15,8 @@ from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.figures.print_width import parse_figure_width
 from simdist.results.reporting.real_size_report import (
     FIGURE,
-    build_real_size_table,
     choose_real_size_folder,
+    list_real_size_tables,
     write_real_size_report,
 )
 from simdist.runs.measured_step import MeasuredStep
@@ -57,7 +57,7 @@ def real_size_command(
         [cluster] = resolve_plan_scenarios(model, changes, (), layout).values()
         folder = choose_real_size_folder(paths, out, cluster.name)
         comparison = compare_at_size(study, cluster, parse_set(changes), tokens, trusted)
-    tables = select_tables([build_real_size_table(comparison)], chosen or "all")
+    tables = select_tables(list_real_size_tables(comparison), chosen or "all")
     page = write_real_size_report(comparison, folder, inches)
     figure = shown(folder / "figures" / f"{FIGURE}.png")
     if csv is not None:
@@ -77,5 +77,5 @@ def real_size_command(
 def print_comparison(comparison: RealSizeComparison) -> None:
     """Print the conclusion, the table and the setup."""
     print(*(wrap(line, "    " * line.startswith(" ")) for line in comparison.conclusion.splitlines()), sep="\n")
-    show_tables([build_real_size_table(comparison)])
+    show_tables(list_real_size_tables(comparison))
     print("", wrap(" ".join(f"{heading}: {text}." for heading, text in comparison.setup.items())), "", sep="\n")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from simdist.codecs.config import get_cached_codec
 from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.optimizers.base import Rule
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
@@ -20,17 +21,30 @@ from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_slow_link
-from simdist.planner.setup_text import describe_devices, describe_network
+from simdist.planner.setup_text import describe_devices, describe_network, summarize_cluster
 from simdist.planner.site_selection import plan_best_site
+from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
+from simdist.results.io.run_reader import Run
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
 from simdist.units import format_count, format_size
+
+#: A study's verdict is repeated at this multiple of the global batch, because the batch moves every crossover.
+BATCH_FACTOR = 4
+
+
+class StudiedRun(NamedTuple):
+    """A run of a study, its global batch, and the tokens that the study's baseline needed."""
+
+    run: Run
+    batch: float
+    baseline_tokens: float
 
 
 @disable_full_gc(PLAN_THRESHOLD)
@@ -42,6 +56,7 @@ def compare_plans(
     tokens: float | None = None,
     aliases: Mapping[str, str] = {},
     keep_forms: bool = False,
+    studied: Mapping[str, StudiedRun] = {},
 ) -> RealSizeComparison:
     """Plan each method on all sites, and on one site in a layout that gives the same losses.
 
@@ -52,6 +67,7 @@ def compare_plans(
         tokens: the baseline's training tokens.
         aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
         keep_forms: keep the way in which each optimizer distributes its matrices, because it was set for this cluster.
+        studied: the run from which each method's multiplier comes, by label.
 
     Raises:
         InputError: if no method that reaches the baseline's loss can be planned in the GPUs' memory.
@@ -134,7 +150,60 @@ def compare_plans(
         choices, multipliers, base.name, baseline.parameters, tokens or DEFAULT_TOKENS, unit, bandwidth, setup
     )
     differences = planner.find_differences(plans, baseline)
+    carried = {
+        label: _carry_over(one, plans[label], comparison.tokens, multipliers[label].value, label in exact)
+        for label, one in studied.items()
+        if label in plans
+    }
+    comparison = replace(comparison, carried_over=carried, caption=summarize_cluster(base))
     return replace(comparison, fixed_settings=fixed_settings, exact=exact, differences=differences, notes=notes)
+
+
+def add_larger_batch(
+    comparison: RealSizeComparison,
+    cluster: Scenario,
+    methods: Mapping[str, Mapping[str, Any]],
+    given: Collection[str] = (),
+) -> RealSizeComparison:
+    """Repeat a result of :func:`compare_plans` with :data:`BATCH_FACTOR` times each method's ``accumulate``."""
+    larger = {label: {**one, "accumulate": BATCH_FACTOR * one["accumulate"]} for label, one in methods.items()}
+    try:
+        cluster = override(cluster, {"accumulate": BATCH_FACTOR * cluster.accumulate})
+        repeated = compare_plans(cluster, larger, comparison.multipliers, given, comparison.tokens)
+    except InputError as error:
+        return replace(comparison, notes=[*comparison.notes, f"A larger batch cannot be planned: {error}"])
+    missing = [label for label in comparison.choices if label not in repeated.choices]
+    notes = [f"The larger batch cannot be planned for {join_labels(missing)}."] if missing else []
+    return replace(comparison, larger_batch=repeated, notes=[*comparison.notes, *notes])
+
+
+def _carry_over(
+    studied: StudiedRun, planned: RunEstimate, tokens: float, multiplier: float, exact: bool
+) -> CarriedOver:
+    scenario = planned.scenario
+    # Unless an optimizer averages the gradients itself, its messages only share out its work.
+    averages = type(scenario.optimizer.unwrap()).syncs_replicas is not Rule.syncs_replicas
+    skipped = ["activations", "activation_grads", *([] if averages else ["optimizer"])]
+
+    def measure(
+        sent: Mapping[Any, float], parameters: int | None, replicas: int, workers: int, batch: float, total: float
+    ) -> TrainingScale:
+        steps = multiplier * total / batch if math.isfinite(multiplier) else None
+        ratio = measure_compression(sent, parameters, replicas, workers, skipped)
+        return TrainingScale(parameters, batch, steps, steps and steps / scenario.schedule.cycle, replicas, ratio)
+
+    run = studied.run
+    in_study = measure(
+        run.bytes_by_purpose,
+        run.summary.get("parameters"),
+        run.scenario.get("mesh", {}).get("replicas", 1),
+        run.summary.get("workers", 1),
+        studied.batch,
+        studied.baseline_tokens,
+    )
+    replicas = scenario.mesh.replicas
+    in_plan = measure(planned.sent, planned.parameters, replicas, scenario.workers, planned.global_batch, tokens)
+    return CarriedOver(in_study, in_plan, exact)
 
 
 def reset_form(scenario: Scenario) -> dict[str, str]:

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.builtin_topologies.sites import Sites
+from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.units import format_rate, format_time
+
+
+def summarize_cluster(scenario: Scenario) -> str:
+    """Return the devices, the sites and the longest one-way latency, for a figure."""
+    devices = dict.fromkeys(group.device for group in scenario.compute.groups) or [scenario.compute.device]
+    text = f"{scenario.workers:,} × {' and '.join(devices)}"
+    if (sites := len(list_sites(scenario))) == 1:
+        return text
+    latency = float(f"{measure_longest_latency(scenario.network, scenario.workers):.2g}")
+    return f"{text} at {sites} sites, {format_time(latency)} apart"
 
 
 def describe_devices(scenario: Scenario, separator: str) -> str:

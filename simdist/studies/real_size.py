@@ -7,9 +7,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
+from simdist.codecs import native
 from simdist.errors import InputError, suggest
 from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
 from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
@@ -18,11 +20,11 @@ from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
-from simdist.planner.real_size import compare_plans
+from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plans
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import select_method_settings
-from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
+from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
@@ -113,6 +115,7 @@ def compare_at_size(
     batches = {label: batch or 1.0 for label, (batch, _) in count_batches(runs).items()}
     smallest = min(batches.values())
     methods = {label: carry_settings(run.scenario, cluster, batches[label] / smallest) for label, run in runs.items()}
+    _keep_compared_dtypes(methods, runs)
     own = {"model": cluster.to_dict()["workload"], **given}
     guard = nullcontext if trusted else partial(_require_trust, own)
     with guard():  # fail before anything is planned
@@ -120,7 +123,8 @@ def compare_at_size(
             with suppress(InputError):
                 vary_scenario(cluster, changes)
     with guard():
-        comparison = compare_plans(cluster, methods, multipliers, given, tokens)
+        comparison = compare_plans(cluster, methods, multipliers, given, tokens, studied=_list_studied(rung))
+        comparison = add_larger_batch(comparison, cluster, methods, given)
     differing = _list_differing(*(select_method_settings(run.scenario) for run in runs.values()))
     others = [key for key in differing if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)]
     notes = [f"The study's methods differ in {join_words(others, limit=4)}, which their plans do not."] * bool(others)
@@ -132,6 +136,27 @@ def compare_at_size(
                 f"is planned at {planned:.3g}×, in whole micro-batches. A larger --set accumulate=N comes closer."
             )
     return _add_study(comparison, study, {label: label for label in runs}, cluster, notes)
+
+
+def _list_studied(study: Comparison) -> dict[str, StudiedRun]:
+    _, tokens = choose_reference(study)
+    runs = study.first_runs
+    return {label: StudiedRun(runs[label], batch, tokens) for label, (batch, _) in count_batches(runs).items() if batch}
+
+
+def _keep_compared_dtypes(methods: Mapping[str, dict[str, Any]], runs: Mapping[str, Run]) -> None:
+    """Give a method its dtype of the study, if the plan's bf16 would erase its difference from another method."""
+    for label, other in permutations(runs, 2):
+        scenario = runs[label].scenario
+        keys = _list_differing(select_method_settings(scenario), select_method_settings(runs[other].scenario))
+        if all(key.startswith("wire.") for key in keys if not is_declared([key], _ACCOUNTED_KEYS)):
+            precision = scenario.get("precision") or {}
+            dtype = scenario.get("dtype", "float32")
+            params = precision.get("param_dtype") or dtype
+            grads = precision.get("reduce_dtype") or params
+            for key, sent in (("wire.params", params), ("wire.grads", grads), ("wire.factors", dtype)):
+                if methods[other].get(key) in ("bf16", "fp16"):
+                    methods[label].setdefault(key, native(sent))
 
 
 @contextmanager
@@ -181,6 +206,7 @@ def weigh_ranking(
         methods[OWN_METHOD] = {key: getattr(ranking.scenario, key) for key in BASELINE} | methods[OWN_METHOD]
     multipliers = {adamw: TokenMultiplier(1.0, is_baseline=True)}
     matches: dict[str, str] = {}
+    studied = {}
     notes = []
     if study is not None:
         rung = select_rung(study, ranking.scenario.mesh.replicas)
@@ -199,6 +225,8 @@ def weigh_ranking(
                 f"--multiplier: got a study of {join_labels(measured)}; expected methods with the labels or settings "
                 f"of some rows: {', '.join(rows)}. `simdist report STUDY --model NAME` plans the study's own methods"
             )
+        by_name = _list_studied(rung)
+        studied = {label: by_name[name] for label, name in matches.items()}
         baseline = get_baseline(rung).label
         multipliers = {label: measured[name] for label, name in matches.items()}
         if baseline not in matches.values():
@@ -208,7 +236,9 @@ def weigh_ranking(
     rated = {label: settings for label, settings in methods.items() if aliases.get(label, label) in multipliers}
     if unrated := [label for label in rows if label not in rated]:
         notes.append(f"Without a multiplier, and so not compared: {'; '.join(unrated)}.")
-    comparison = compare_plans(ranking.scenario, rated, multipliers, given, tokens, aliases, keep_forms=True)
+    comparison = compare_plans(
+        ranking.scenario, rated, multipliers, given, tokens, aliases, keep_forms=True, studied=studied
+    )
     if study is None:
         return replace(comparison, notes=[*notes, *comparison.notes])
     return _add_study(comparison, study, matches, ranking.scenario, notes)
@@ -261,17 +291,6 @@ def _add_study(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
             "before their schedules end. Give the study budgets, such as [0.5, 1, 2], to use finished runs."
         )
-    replicas = {
-        label: str(study.first_runs[name].scenario.get("mesh", {}).get("replicas", 1))
-        for label, name in names.items()
-        if label in comparison.choices and label not in comparison.exact
-    }
-    for count, labels in group_by_reason(replicas).items():
-        if count != str(cluster.mesh.replicas):
-            notes.append(
-                f"The multipliers of {join_labels(labels)} were measured with mesh.replicas={count}, but the cluster "
-                f"has {cluster.mesh.replicas}."
-            )
     if not parameters:
         notes.append(
             "The runs do not record their number of parameters, so it is unknown how far size is extrapolated."

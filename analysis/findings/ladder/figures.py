@@ -21,7 +21,7 @@ from analysis.findings.ladder import design
 from analysis.findings.ladder.outcomes import HERE, measure_multipliers
 from simdist import Scenario, StudySettings
 from simdist.planner.model_replacement import build_plan_points
-from simdist.planner.real_size import compare_plans
+from simdist.planner.real_size import add_larger_batch, compare_plans
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.rung_trends import RungMultipliers, find_trends
 from simdist.results.compare.rungs import SIZE, Rung
@@ -60,7 +60,7 @@ def plan_methods(multipliers: RungMultipliers, study: StudySettings, cluster: Sc
     methods: dict[str, dict[str, Any]] = {}
     for label, changes in study.methods.items():  # tuning changes only learning rates and momenta, which cost no time
         methods[label] = carry_settings(override(study.base, changes).to_dict(), cluster, batch_factor=1)
-    comparison = compare_plans(cluster, methods, multipliers[largest])
+    comparison = add_larger_batch(compare_plans(cluster, methods, multipliers[largest]), cluster, methods)
     return replace(comparison, measured_parameters=largest.parameters, trends=find_trends(multipliers, largest))
 
 

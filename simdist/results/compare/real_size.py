@@ -11,10 +11,11 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from simdist.results.compare.carried_over import CarriedOver
 from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
-from simdist.results.compare.labels import quote_label, rate_label
+from simdist.results.compare.labels import group_by_reason, join_labels, quote_label, rate_label
 from simdist.results.compare.margins import Margin, export_range, measure_margin
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
@@ -81,6 +82,9 @@ class RealSizeComparison:
         trends: method -> how its multiplier has left its band on a ladder, so that the band cannot decide.
         differences: the conditions that planning could not make equal.
         notes: caveats on the plans and the multipliers.
+        carried_over: method -> its study beside its plan; empty without a study.
+        caption: the sites, GPUs and latency in a few words.
+        larger_batch: the same comparison at a larger global batch, with the same tokens and multipliers.
     """
 
     choices: Mapping[str, Choice]
@@ -97,6 +101,24 @@ class RealSizeComparison:
     trends: Mapping[str, Trend] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
+    carried_over: Mapping[str, CarriedOver] = field(default_factory=dict)
+    caption: str = ""
+    larger_batch: RealSizeComparison | None = None
+
+    @cached_property
+    def changed_methods(self) -> dict[str, str]:
+        """Method -> what makes its plan another method than the measured one, so that it is never called the winner."""
+        changes = {method: one.describe_changes() for method, one in self.carried_over.items()}
+        # Dense embeddings can hide a fixed rank from the ratio of all bytes.
+        for method, settings in self.fixed_settings.items():
+            changes.setdefault(method, []).append(f"{', '.join(settings)} is no fraction, so it compresses more")
+        return {method: "; ".join(phrases) for method, phrases in changes.items() if phrases}
+
+    @property
+    def batch_text(self) -> str:
+        """The smallest global batch on all sites, with its unit."""
+        choice = min(self.choices.values(), key=lambda one: (one.is_one_site, one.global_batch))
+        return f"{format_count(choice.global_batch)} {self.unit} per step"
 
     def scale_times(self, label: str, multiplier: float) -> dict[float, float]:
         """Return a choice's seconds by bandwidth, if it needs ``multiplier`` times the baseline's tokens."""
@@ -148,11 +170,11 @@ class RealSizeComparison:
         method = self.choices[leader].method
         rivals = [label for label, choice in self.choices.items() if choice.method != method]
         worst = self._scale_all(lambda label: self.get_multiplier(label).band[label not in rivals])
-        # A band does not cover a compression ratio that changes with size, a trend that leaves it, or an upper bound.
+        # A band does not cover a method that has changed, a trend that leaves it, or an upper bound.
         rising = {label: trend.is_rising for label, trend in self.trends.items()}
         falling = [label for label in rivals if rising.get(self.choices[label].method) is False]
         unbounded = [label for label in rivals if self.get_multiplier(label).bound == "upper" or label in falling]
-        if rivals and (method in self.fixed_settings or rising.get(method) or unbounded):
+        if rivals and (method in self.changed_methods or rising.get(method) or unbounded):
             yield whole, self._find_decider(whole, unbounded or rivals, worst)
             return
         rest = whole
@@ -204,14 +226,20 @@ class RealSizeComparison:
         return f"Multipliers were measured at {size} parameters, and {self.model} has {factor:,.10g} times as many."
 
     @property
+    def batch_note(self) -> str:
+        """Sentences that state the global batch, and what is fastest at a larger one."""
+        text = f"These ranges hold for {self.batch_text}."
+        if (larger := self.larger_batch) is None:
+            return text
+        parts = [larger._name(one.labels[0]) + (f" up to {one.end.text}" if one.end else "") for one in larger.ranges]
+        return f"{text} With {larger.batch_text} and equal {self.unit} in all, the fastest is {', then '.join(parts)}."
+
+    @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede the verdict: unequal conditions, fixed sizes, and trends that leave a band."""
+        """The sentences that precede the verdict: unequal conditions, changed methods, and trends that leave a band."""
         notes = [difference.describe("--set") for difference in self.differences]
-        if fixed := [f"{', '.join(keys)} of {quote_label(method)}" for method, keys in self.fixed_settings.items()]:
-            notes.append(
-                f"Fixed sizes do not grow with the model: {'; '.join(fixed)}. They compress more here than where the "
-                "multiplier was measured, so the time is optimistic. Prefer a fraction, such as rank_fraction."
-            )
+        for change, methods in group_by_reason(self.changed_methods).items():
+            notes.append(f"The plan is not what was measured, so {join_labels(methods)} cannot be a winner: {change}.")
         for method, trend in self.trends.items():
             notes.append(
                 f"The multiplier of {quote_label(method)} {'rose' if trend.is_rising else 'fell'} from "
@@ -249,7 +277,9 @@ class RealSizeComparison:
         width = max(len(one.range.span) for one in self.outcomes)
         rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
-        return "\n".join(filter(None, [*self.condition_notes, lead, *rows, self.extrapolation, BAND_NOTE]))
+        return "\n".join(
+            filter(None, [*self.condition_notes, lead, *rows, self.batch_note, self.extrapolation, BAND_NOTE])
+        )
 
     def __repr__(self) -> str:
         return self.conclusion
@@ -265,6 +295,12 @@ class RealSizeComparison:
             "conclusion": self.conclusion,
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
+            "changed_methods": self.changed_methods,
+            "carried_over": {
+                method: {"study": one.study._asdict(), "plan": one.plan._asdict()}
+                for method, one in self.carried_over.items()
+            },
+            "larger_batch": self.larger_batch and self.larger_batch._export_ranges(),
             "trends_leaving_band": {
                 method: "rising" if one.is_rising else "falling" for method, one in self.trends.items()
             },
@@ -280,6 +316,10 @@ class RealSizeComparison:
             "plans": {label: self._export_choice(label) for label in self.choices},
             "notices": [*self.notes],
         }
+
+    def _export_ranges(self) -> dict[str, Any]:
+        plans = {label: self._export_choice(label) for label in self.choices}
+        return {"fastest": [export_range(one, None) for one in self.ranges], "plans": plans}
 
     def _export_choice(self, label: str) -> dict[str, Any]:
         data = self.choices[label]._asdict()

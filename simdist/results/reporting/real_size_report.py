@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from simdist.errors import InputError
+from simdist.results.compare.carried_over import TrainingScale
 from simdist.results.compare.interpolation import interpolate_seconds
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.real_size import BAND_NOTE, RealSizeComparison
@@ -18,7 +19,7 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.reporting.html_report import choose_report_folder, claim_report_folder, embed_figures
 from simdist.results.reporting.template_loader import load_template
 from simdist.results.summary_tables.base import Cell, Table, format_short, size_text
-from simdist.units import SECONDS_PER_DAY
+from simdist.units import SECONDS_PER_DAY, format_count
 
 FIGURE = "time_vs_bandwidth"
 #: The multiples of the cluster's bandwidth at which the table gives times.
@@ -46,6 +47,19 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
     return Table("real_size", title, header, rows)
 
 
+def list_real_size_tables(comparison: RealSizeComparison) -> list[Table]:
+    """Return the table of times and, if the multipliers come from a study, that study beside the plan."""
+    rows: list[list[Cell | str]] = [
+        [method, source, *(Cell("–" if value is None else format_count(value), value) for value in scale)]
+        for method, carried in comparison.carried_over.items()
+        for source, scale in (("study", carried.study), ("plan", carried.plan))
+    ]
+    title = "What was carried over: training to the baseline's loss in the study and in the plan"
+    note = "Compression is the bytes of a 16-bit all-reduce in every step, over the bytes between replicas."
+    table = Table("carried_over", title, ["method", "source", *TrainingScale._fields], rows, note)
+    return [build_real_size_table(comparison), *([table] if rows else [])]
+
+
 def choose_real_size_folder(paths: list[Path], out: Path | None, model: str) -> Path:
     """Return ``out``, or a folder named after the model in that of the usual report. See ``choose_report_folder``."""
     folder = out or choose_report_folder(paths, None) / model
@@ -67,7 +81,7 @@ def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_
             comparison=comparison,
             drawn=drawn,
             image=embed_figures([drawn], folder / "figures")[drawn.name]["svg"],
-            table=build_real_size_table(comparison),
+            tables=list_real_size_tables(comparison),
             get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
         )
         write_text_atomically(page, text)

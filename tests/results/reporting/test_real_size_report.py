@@ -82,7 +82,7 @@ def test_the_figure_draws_each_method_and_the_fastest_site_within_their_bands():
         assert (line.get_alpha() == NEAR_MISS_OPACITY) == (label == "Short")
     assert axes.get_ylim() == pytest.approx((3 / 1.1 / 1.15, 1.15 * 30 * 20))
     legend = {" ".join(text.get_text().split()) for text in figure.legends[0].texts}
-    assert {"Base (1.00×)", "Lean (2.00×, does not scale)", "Short (over 3.00×)", "Base alone"} <= legend
+    assert {"Base (1.00×)", "Lean (2.00×, not as measured)", "Short (over 3.00×)", "Base alone"} <= legend
     assert any("at 100k, planned at 1B" in text.get_text() for text in figure.findobj(Text))
 
 
