@@ -13,7 +13,7 @@ from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
 from simdist.parallelism.pipeline.stage_task import StageTask
-from simdist.parallelism.replica_statistics import average_buffers
+from simdist.parallelism.replica_statistics import average_buffers, measure_replica_drift
 from simdist.parallelism.streaming import UnitStream
 from simdist.parallelism.validation import average_reports, report_scores, score_batches, total_scores
 from simdist.parallelism.weight_averaging import blend_averages, recompute_norm_statistics, simulate_averaging
@@ -108,6 +108,11 @@ class ReplicaEvaluation:
         if self.job.judges != "each":
             params = {piece.name: mean[piece.name] for unit in self.layout.units for piece in unit.pieces}
             report = await self.score(worker, params, await self.combine_buffers(worker, state.buffers))
+            # Unless the replicas are equal, no worker holds the scored model, and reports charge its exchange.
+            local = self.get_eval_shards(worker, state)
+            # A frozen pipeline stage adds zero to the sums over stages.
+            shards = self.layout.stack(local) or [next(iter(local.values())).new_zeros(1)]
+            report["scored_drift"] = await measure_replica_drift(worker, shards)
         if self.job.judges != "mean":
             full = await self.whole(worker, self.get_eval_shards(worker, state))
             replicas = worker.mesh.measuring().replicas

@@ -202,6 +202,9 @@ class Session:
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
         metrics = {name: x for row in rows for name, x in row.items() if is_metric_column(name) and x is not None}
+        specs = [param for unit in self.job.task.units for param in unit.params]
+        parameters = sum(math.prod(spec.shape) for spec in specs)
+        trained = sum(math.prod(spec.shape) for spec in specs if spec.trained)
         summary = {
             "status": status,
             **summarize_run(self.scenario, self.recorder, self.ledger, self._slow_links),
@@ -210,7 +213,8 @@ class Session:
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
-            "parameters": sum(math.prod(param.shape) for unit in self.job.task.units for param in unit.params),
+            "parameters": parameters,
+            **({"trained_parameters": trained} if trained < parameters else {}),
             "global_batch": round(self.job.task.samples_per_step * count_micro_batches(self.scenario)),
             "batch_unit": self.job.task.unit,
             **({"unequal_batches": True} if self.job.task.differs_from_plan else {}),

@@ -225,7 +225,7 @@ def assert_same_run(first, second, evaluated=None):
         assert first.summary[key] == second.summary[key], key
     ours, theirs = (run.steps.drop(columns="wall_seconds") for run in (first, second))
     if evaluated is not None:
-        ours.loc[evaluated - 1, ours.filter(regex="^val_loss|^replica_drift").columns] = math.nan
+        ours.loc[evaluated - 1, ours.filter(regex="^val_loss|_drift$").columns] = math.nan
     pd.testing.assert_frame_equal(ours, theirs, check_exact=True)
 
 

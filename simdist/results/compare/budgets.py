@@ -22,6 +22,7 @@ from simdist.results.compare.loss_metrics import (
     LossKind,
     Target,
     loss_curve,
+    read_paid_seconds,
     sent_per_worker,
     time_to_loss,
 )
@@ -138,8 +139,10 @@ def find_best_losses(steps: StepColumns, seconds: Column, kind: LossKind) -> Col
     rows, losses = loss_curve(steps, kind)
     if not len(rows):
         return np.full(len(seconds), np.nan)
-    order = np.argsort(steps["simulated_seconds"][rows], kind="stable")
-    ends, losses = steps["simulated_seconds"][rows][order], losses[order]
+    ends = read_paid_seconds(steps, kind)[rows]
+    order = np.argsort(ends, kind="stable")
+    ends = ends[order]
+    losses = losses[order]
     ended = np.searchsorted(ends, seconds, side="right")
     best = np.minimum(np.interp(seconds, ends, losses), np.minimum.accumulate(losses)[ended - 1])
     return np.where(ended > 0, best, np.nan)

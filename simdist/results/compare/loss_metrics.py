@@ -22,6 +22,9 @@ USER_TARGET_RULE = "set by the user"
 STUDY_TARGET_RULE = "set by the study"
 #: column of a run merged from token budgets: the smoothed training loss with which each budget ends
 FINAL_TRAIN_LOSS = "budget_final_train_loss"
+#: columns of a compared run: what each worker has yet to send, and to wait, before it holds a step's validated model
+UNSENT_BYTES = "unsent_bytes"
+UNSENT_SECONDS = "unsent_seconds"
 #: Targets are shown with four digits. With no more than those, ``--target`` reproduces what the page shows.
 _ROUND_UP = Context(prec=4, rounding=ROUND_CEILING)
 
@@ -194,14 +197,25 @@ def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: Curve
     return np.where(np.isinf(places), np.inf, np.interp(places, near, x[rows[near]]))
 
 
+def read_paid_seconds(steps: StepColumns, kind: CurveKind) -> Column:
+    """Return the simulated seconds at which a worker can hold the model that has each step's loss: [steps]."""
+    seconds = steps["simulated_seconds"]
+    return seconds + steps[UNSENT_SECONDS] if UNSENT_SECONDS in steps and kind != "training" else seconds
+
+
+def read_paid_bytes(steps: StepColumns, kind: CurveKind) -> Column:
+    """Return the bytes that a worker has sent by the times of :func:`read_paid_seconds`: [steps]."""
+    return sent_per_worker(steps) + (0.0 if kind == "training" else steps.get(UNSENT_BYTES, 0.0))
+
+
 def time_to_loss(steps: StepColumns, target: float, kind: CurveKind = "validation") -> float | None:
     """Return the simulated seconds at which the loss first reaches ``target``, or None if it never does."""
-    return _value_at_target(steps, steps["simulated_seconds"], target, kind)
+    return _value_at_target(steps, read_paid_seconds(steps, kind), target, kind)
 
 
 def bytes_to_loss(steps: StepColumns, target: float, kind: CurveKind = "validation") -> float | None:
     """Return the bytes one worker has sent when the loss first reaches ``target``, or None if it never does."""
-    return _value_at_target(steps, sent_per_worker(steps), target, kind)
+    return _value_at_target(steps, read_paid_bytes(steps, kind), target, kind)
 
 
 def _value_at_target(steps: StepColumns, x: Column, target: float, kind: CurveKind) -> float | None:

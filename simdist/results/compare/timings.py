@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
-from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_targets
+from simdist.results.compare.loss_metrics import CurveKind, Target, read_paid_seconds, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Ranking, rank_methods
 from simdist.results.config_diff import canonical_json
@@ -52,7 +52,7 @@ class Timings:
         logs = {}
         for rate in self.probes.get(method.runs[0], {}):
             tables = [self.probes[run][rate] for run in method.runs]
-            logs[rate] = np.log([value_at_targets(one, one["simulated_seconds"], targets, kind) for one in tables])
+            logs[rate] = np.log([value_at_targets(one, read_paid_seconds(one, kind), targets, kind) for one in tables])
         return logs
 
     def build_time_curve(self, method: Method, target: Target, logs: Column) -> TimeCurve:
@@ -76,7 +76,7 @@ def log_seconds_to_targets(
     for method in methods:
         for run in method.runs:
             tables = [network[run] for network in under]
-            seconds = [value_at_targets(steps, steps["simulated_seconds"], targets, kind) for steps in tables]
+            seconds = [value_at_targets(steps, read_paid_seconds(steps, kind), targets, kind) for steps in tables]
             with np.errstate(divide="ignore"):
                 times.setdefault(method.label, {})[run.seed] = np.log(np.stack(seconds, axis=-1))
     return times

@@ -14,7 +14,7 @@ from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.grouping import group_by
 from simdist.results.compare.labels import join_labels, list_labels
-from simdist.results.compare.loss_metrics import Target, value_at_targets
+from simdist.results.compare.loss_metrics import UNSENT_BYTES, Target, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.privacy import list_privacy_caveats
 from simdist.results.compare.stored_labels import modernize_label
@@ -211,6 +211,11 @@ def list_caveats(
     caveats = _list_script_caveats(shown, target) if _has_external_losses(shown) else []
     caveats += list_budget_caveats([run for method in shown for run in method.runs])
     caveats += list_privacy_caveats(shown)
+    if unsent := [one.label for one in shown if target.curve != "training" and _scores_unsent_average(one.runs[0])]:
+        caveats.append(
+            f"Validation scored an average of replicas that no worker held: {list_labels(unsent)}. Times to the target "
+            "include its exchange, which the loss curves do not. evaluation.of=each scores the replicas themselves."
+        )
     caveats += list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
@@ -264,6 +269,10 @@ def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:
         when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
         caveats.append(f"The target is reached in learning-rate decay (at {when}); shorter runs may rank otherwise.")
     return caveats
+
+
+def _scores_unsent_average(run: Run) -> bool:
+    return UNSENT_BYTES in run.steps and bool(run.steps[UNSENT_BYTES][np.isfinite(run.steps["val_loss"])].any())
 
 
 def _has_external_losses(shown: Sequence[Method]) -> bool:

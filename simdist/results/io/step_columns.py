@@ -30,6 +30,8 @@ COLUMNS = {
     "val_loss_each": StepColumn("val/loss_each"),
     # sqrt(mean_i ||x_i - mean||^2) / ||mean|| of the replicas' parameters in evaluated steps, if they can differ
     "replica_drift": StepColumn("train/replica_drift"),
+    # the same for the parameters whose mean was validated, after the step's synchronization
+    "scored_drift": StepColumn("val/replica_drift"),
     "lr": StepColumn("train/lr", "column"),
     # norm of the mean gradient before clipping (clip_grad_scope "replica": mean of the replicas' norms); null
     # without clip_grad_norm

@@ -12,7 +12,7 @@ import numpy as np
 from simdist.results.compare.budgets import find_best_losses
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
-from simdist.results.compare.loss_metrics import LossKind, final_loss, loss_curve
+from simdist.results.compare.loss_metrics import LossKind, final_loss, loss_curve, read_paid_seconds
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.summary_tables.base import Cell, Table, mean_cell, seconds_text
 
@@ -54,7 +54,7 @@ def build_loss_in_time_table(comparison: Comparison, *, brief: bool = False) -> 
 
 def _choose_limits(tables: Sequence[StepColumns], kind: LossKind) -> list[float]:
     """Return when all runs have a result, when the first exhausts its budgets, and the geometric mean of the two."""
-    ends = [steps["simulated_seconds"][loss_curve(steps, kind)[0]] for steps in tables]
+    ends = [read_paid_seconds(steps, kind)[loss_curve(steps, kind)[0]] for steps in tables]
     if not (ends := [one for one in ends if len(one) and one.min() > 0]):
         return []
     first, last = max(one.min() for one in ends), min(one.max() for one in ends)

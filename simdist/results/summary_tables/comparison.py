@@ -13,7 +13,7 @@ from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.grouping import format_hyperparameters
 from simdist.results.compare.labels import join_labels, quote_label, rate_label
-from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss, sent_per_worker
+from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss, read_paid_bytes
 from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.ranking import Verdict, rank_methods
@@ -107,7 +107,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
                 yield f"first to {_goal(target)}, {where}", verdict, value, "faster"
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
-    counts = [(total, comparison.measure_log_bytes(lambda run: sent_per_worker(run.steps)))]
+    counts = [(total, comparison.measure_log_bytes(lambda run: read_paid_bytes(run.steps, comparison.target.curve)))]
     if comparison.data.uses_slow_links:
         slow = comparison.measure_log_bytes(accumulate_slow_link_bytes)
         counts.insert(0, (Cell(f"fewest slow-link bytes to {goal}"), slow))
@@ -176,7 +176,8 @@ def method_table(comparison: Comparison) -> Table:
         header += [f"slow-link bytes to {target.text}"] if comparison.data.uses_slow_links else []
         header += [f"sent per worker to {target.text}"]
         columns = [accumulate_slow_link_bytes] if comparison.data.uses_slow_links else []
-        log_bytes = [comparison.measure_log_bytes(one) for one in (*columns, lambda run: sent_per_worker(run.steps))]
+        log_bytes = [*map(comparison.measure_log_bytes, columns)]
+        log_bytes.append(comparison.measure_log_bytes(lambda run: read_paid_bytes(run.steps, target.curve)))
         times = comparison.log_times.values()
         units = [
             choose_common_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIME_SCALES)

@@ -17,6 +17,7 @@ from simdist.results.io.run_reader import Run
 from simdist.runs.retime.inputs import read_timing_config
 from simdist.runs.retime.link_alignment import align_link_use
 from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.runs.retime.unsent_averages import charge_unsent_averages
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import depends_on_bandwidth
 from simdist.timing.compute.settings import DEFAULT_MFU
@@ -64,6 +65,7 @@ def compare_alike(
     is_retimed = any(one.bandwidth not in own for run in runs for one in run.retimed)
     imported_rates = rates if is_retimed else [*rates, *DEFAULT_BANDWIDTHS]
     runs = [_add_bandwidths(run, imported_rates, simulator) if run.imported else run for run in runs]
+    runs = [*map(charge_unsent_averages, runs)]
     comparison = compare_runs(runs, target, by)
     # Without a common bandwidth, each run's own may be deliberate, and the conclusion says that they differ.
     rates = [*kept, *_list_rates(comparison.shown_runs)] if comparison.timings.common else []

@@ -24,6 +24,7 @@ from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
 from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.runs.retime.unsent_averages import time_exchange
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.overlap.bucket_stages import crosses_replicas
@@ -74,12 +75,12 @@ class RunSimulator:
         """Return a run's columns with the times under the overrides ``changes``."""
         if run.budgets:
             ends = [self.simulate(budget, changes)["simulated_seconds"] for budget in run.budgets]
-            return {**run.steps, "simulated_seconds": merge_totals(ends)}
+            return {**run.steps, "simulated_seconds": merge_totals(ends), **time_exchange(run, changes)}
         columns, sample = self._simulate(run, changes)
         if self._estimates and sample is not None:
             bias = self._measure_bias(run, changes.get("network.bandwidth"))
             columns = {"simulated_seconds": columns["simulated_seconds"] / bias}
-        return {**run.steps, **columns}
+        return {**run.steps, **columns, **time_exchange(run, changes)}
 
     def _measure_bias(self, run: Run, rate: float | None) -> Column:
         """Return the ratio of estimated to known times under the run's own settings, near a bandwidth: [steps].
@@ -110,7 +111,8 @@ class RunSimulator:
 
         is_estimate = self._simulate(run, {**changes, "network.bandwidth": rates[0]})[1] is not None
         BandwidthCurve(simulate_duration, tolerance=_ESTIMATE_TOLERANCE if is_estimate else TOLERANCE).tabulate(rates)
-        return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate)} for rate in rates}
+        unsent = {rate: time_exchange(run, {**changes, "network.bandwidth": rate}) for rate in rates}
+        return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate), **unsent[rate]} for rate in rates}
 
     def apply_changes(self, run: Run, changes: Mapping[str, Any], sections: Mapping[str, Any]) -> Run:
         """Return the run, without its retimings, under overrides that give it the timing ``sections``."""
@@ -145,7 +147,8 @@ class RunSimulator:
         for rate in sorted({*rates} - {*list_bandwidths(run)}):
             columns, sample = self._simulate(run, {"network.bandwidth": rate})
             conditions = {**run.conditions, "network": {**run.conditions["network"], "bandwidth": rate}}
-            added.append(Retiming(run.path, rate, conditions, {**run.steps, **columns}, estimated_from_steps=sample))
+            steps = {**run.steps, **columns, **time_exchange(run, {"network.bandwidth": rate})}
+            added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample))
         return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
 
     def _simulate(self, run: Run, changes: Mapping[str, Any]) -> _Times:
