@@ -1,4 +1,4 @@
-"""The times of a synchronous run on one site alone. The same global batch gives the same losses without training."""
+"""The times of a run on one site alone, at the same global batch. It keeps the losses measured across sites."""
 
 from __future__ import annotations
 
@@ -49,6 +49,8 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
         raise InputError("all workers are at one site already")
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         raise InputError("the sites have unequal shares of the batch")
+    if scenario.schedule.server_replicas or not scenario.schedule.timeless:
+        raise InputError("its steps depend on a server or on timing")
     list_layouts = (
         _list_merged_stages if site.keys() & {"mesh.shards", "mesh.stages", "mesh.tensor"} else _list_larger_batches
     )

@@ -26,6 +26,7 @@ from simdist.planner.site_selection import plan_best_site
 from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
+from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
@@ -58,7 +59,7 @@ def compare_plans(
     keep_forms: bool = False,
     studied: Mapping[str, StudiedRun] = {},
 ) -> RealSizeComparison:
-    """Plan each method on all sites, and on one site in a layout that gives the same losses.
+    """Plan each method on all sites, and on one site at the same global batch and multiplier.
 
     Args:
         cluster: the model and cluster; its own method is ignored.
@@ -119,8 +120,10 @@ def compare_plans(
             name = f"{label}, one site alone"
             if label in aliases or not has_slow_links:
                 continue
-            if site := plan_best_site(scenario, simulators, planner, keep_replicas=label not in exact):
-                add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
+            uncompressed = {"compression.replicas": None} if scenario.compression.replicas else {}
+            if site := plan_best_site(override(scenario, uncompressed), simulators, planner):
+                chosen = {**candidate.settings, **uncompressed, **site.settings, **site.fit.settings}
+                add_choice(name, label, site.plan, chosen, True)
         except InputError as error:
             left_out[name] = str(error)
 
@@ -129,6 +132,8 @@ def compare_plans(
         raise InputError(" ".join(["got no method that reaches the baseline's loss and can be planned.", *notes]))
     if has_slow_links and not any(choice.is_one_site for choice in choices.values()):
         notes.append("One site alone is not shown, and may be faster.")
+    if any(choice.is_one_site and choice.method not in exact for choice in choices.values()):
+        notes.append(f"One site alone has fewer replicas, and no compression between them. {KEPT_LOSSES}")
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")

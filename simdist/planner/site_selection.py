@@ -76,16 +76,10 @@ class SubsetPlan(NamedTuple):
         }
 
 
-def plan_best_site(
-    scenario: Scenario, simulators: SimulatorCache, planner: Planner | None = None, keep_replicas: bool = False
-) -> SitePlan | None:
+def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Planner | None = None) -> SitePlan | None:
     """Plan a scenario on the site where it is fastest, among those where it fits in memory.
 
     Returns None if the cluster has no part without slow links, as in a fat tree, or is one site already.
-
-    Args:
-        keep_replicas: move all replicas and stages to the site, with fewer shards each, because the losses depend on
-            their numbers.
 
     Raises:
         InputError: if the scenario cannot be planned on one site.
@@ -101,7 +95,7 @@ def plan_best_site(
     for (peak, *_), index in sorted(distinct.items(), key=lambda entry: -entry[0][0]):
         if peak <= reached:  # this site would be slower even at full utilization
             break
-        selection = _move_replicas(scenario, sites[index]) if keep_replicas else _select(scenario, sites, [index])
+        selection = _select(scenario, sites, [index])
         found.append(alone := _plan_site(scenario, index, selection, planner))
         if alone.plan.bottleneck_bytes_per_step:
             return None
@@ -130,18 +124,6 @@ def _select(scenario: Scenario, sites: list[list[int]], kept: list[int]) -> dict
     if size == math.gcd(*map(len, sites)) < possible:
         settings |= {"mesh.replicas": sum(sizes) // possible, "mesh.shards": scenario.mesh.shards * possible // size}
     return settings
-
-
-def _move_replicas(scenario: Scenario, site: list[int]) -> dict[str, Any]:
-    """Return the overrides that divide the workers of one site among all of a scenario's replicas and stages."""
-    mesh = scenario.mesh
-    groups = scenario.workers // mesh.shards
-    shards, spare = divmod(len(site), groups)
-    if spare:
-        raise InputError(f"the same losses would need a multiple of {groups} GPUs, and the site has {len(site)}")
-    hardware = {key: value for key, value in select_sites(scenario, [site]).items() if not key.startswith("mesh.")}
-    sizes = {"workers": None, "shards": shards, "experts": math.gcd(mesh.experts, shards)}
-    return hardware | {f"mesh.{key}": value for key, value in sizes.items() if value != getattr(mesh, key)}
 
 
 def has_unequal_sites(scenario: Scenario) -> bool:

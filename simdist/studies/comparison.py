@@ -16,6 +16,7 @@ from simdist.results.compare.assumptions import format_changes, list_changes, sp
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
+from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.run_reader import Run
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
@@ -114,7 +115,7 @@ def _describe_requested(comparison: Comparison, other: Comparison) -> Alternativ
 
 
 def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool) -> Comparison:
-    """Plan the synchronous methods that cross the slow links on one site, or note why that is impossible."""
+    """Plan the methods that cross the slow links on one site, or note why that is impossible."""
     if not comparison.target.exists or len(comparison.shown) * len(comparison.timings.common) < 2:
         return comparison
     slow = comparison.data.traffic.get("slow-link", {})
@@ -122,27 +123,26 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
     if not runs:
         return comparison
     from simdist.launcher.driver.one_site import simulate_one_site
-    from simdist.planner.one_site_run import is_exact, plan_one_site  # loads torch
+    from simdist.planner.one_site_run import plan_one_site  # loads torch
     from simdist.scenario import Scenario
 
     alone = {}
     obstacles = {}
     for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
-        if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
-            continue
         try:
             settings = override(simulator.read_settings(run), {"network.bandwidth": comparison.timings.common[-1]})
             if run.launched:
                 if times := simulate_one_site(run, settings):
                     alone[label] = times
                 continue
-            if run.summary.get("unequal_batches"):
+            if run.summary.get("unequal_batches") or read_mean_batch_size(run) is not None:
                 raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
                 raise InputError("reports load no model's code or files")
-            scenario = override(Scenario.from_dict(run.saved), {key: getattr(settings, key) for key in TIMING_SECTIONS})
-            if is_exact(scenario):
-                alone[label] = plan_one_site(scenario)
+            # One site needs no compression between replicas, so a user's compressor need not be loaded.
+            compression = {**(run.saved.get("compression") or {}), "replicas": None}
+            scenario = Scenario.from_dict({**run.saved, "compression": compression})
+            alone[label] = plan_one_site(override(scenario, {key: getattr(settings, key) for key in TIMING_SECTIONS}))
         except SimdistError as error:
             obstacles[label] = str(error).partition(";")[0]
     # A method without slow-link bytes already is a run on one site.
@@ -150,8 +150,9 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
 
 
 def _can_leave_sites(run: Run) -> bool:
-    """Return whether a run has several replicas or stages, and data that any of them could read."""
+    """Return whether a run has several replicas or stages, all trusted, and data that any of them could read."""
     settings = flatten_config(run.scenario)
     is_planned = run.finished and not run.scenario_edited and (run.path / "program.json").is_file()
     is_spread = any(settings.get(key, 1) != 1 for key in ("mesh.replicas", "mesh.stages"))
-    return is_planned and is_spread and not settings.get("workload.partition.name")
+    is_trusted = not (run.scenario.get("attack") or run.scenario.get("privacy"))
+    return is_planned and is_spread and is_trusted and not settings.get("workload.partition.name")

@@ -84,6 +84,12 @@ def test_only_data_parallel_sites_have_a_one_site_line(steps):
         _check_data_parallel(steps, 2)
 
 
+@pytest.mark.slow
+def test_a_compressing_hook_has_a_one_site_line(tmp_path):
+    across = launch(tmp_path, 2, steps=50, cluster=["1xh100"] * 2, link="1Gbit/s")
+    assert simulate_one_site(read_run(across.folder), read_timing_config(across.folder)).workers == 1
+
+
 @pytest.mark.exhaustive(keep=["100-300"])
 @pytest.mark.parametrize(("warmup", "steps"), [(100, 300), (100, 50), (2, 50)])
 def test_a_curve_has_the_whole_warmup_of_powersgd(tmp_path, warmup, steps):

@@ -8,6 +8,7 @@ from simdist.errors import InputError
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.one_site_run import is_exact, plan_one_site
 from simdist.results.compare.loss_metrics import time_to_loss
+from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.figures.time_vs_bandwidth import plot_time_vs_bandwidth
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.reporting.headline import build_headline_table, state_conclusion
@@ -63,7 +64,7 @@ def test_the_first_screen_shows_the_reference_and_the_device(distributed):
     ],
     ids=str,
 )
-def test_methods_that_depend_on_the_replicas_have_no_reference(changes):
+def test_methods_that_depend_on_the_replicas_are_not_exact(changes):
     assert is_exact(override(SCENARIO, {"wire.grads": "bf16"}))
     assert not is_exact(override(SCENARIO, changes))
 
@@ -75,7 +76,25 @@ def test_a_compressor_that_cannot_be_loaded_is_not_missed_on_one_site(tmp_path):
     settings = {"optimizer": {"name": "adamw", "lr": 0.01}, "compression.replicas": compression}
     run = simdist.run(SCENARIO, tmp_path / "run", settings=settings, progress=False)
     run.retime(bandwidth=["1Mbit/s", "10Gbit/s"])
-    assert build_comparison([run.folder]).one_site_obstacles == {}
+    assert build_comparison([run.folder]).one_site.workers == 1
+
+
+@pytest.mark.parametrize("changes", [{"wire.grads": "int8"}, {"schedule": {"name": "muloco", "every": 3}}], ids=str)
+def test_an_inexact_method_has_its_own_losses_at_the_times_of_one_site(changes, tmp_path):
+    scenario = override(SCENARIO, changes)
+    across = simdist.run(scenario, tmp_path / "across", progress=False)
+    across.retime(bandwidth=["10Gbit/s"])
+    alone = simdist.run(scenario, tmp_path / "one", settings={"mesh.replicas": 1, "workload.batch": 2}, progress=False)
+    comparison = build_comparison([across.folder])
+    kept = {**across.record.steps, "simulated_seconds": alone.record.steps["simulated_seconds"]}
+    assert comparison.one_site.seconds == pytest.approx(time_to_loss(kept, comparison.target.loss))
+    assert KEPT_LOSSES in state_conclusion(comparison)
+
+
+@pytest.mark.parametrize("name", ["fedavg", "async_local_sgd"])
+def test_a_schedule_with_a_server_is_not_planned_on_one_site(name):
+    with pytest.raises(InputError, match="server"):
+        plan_one_site(configure(name, mesh={"replicas": 4}))
 
 
 def test_optimizers_claim_exactness_only_where_the_shared_suite_confirms_it():

@@ -96,9 +96,8 @@ def test_times_equal_the_planned_steps_times_the_measured_tokens(study, comparis
 
 
 @pytest.mark.slow
-def test_only_exact_methods_fit_a_site_of_one_gpu_and_differences_are_stated(comparison):
-    assert [one.method for one in comparison.choices.values() if one.is_one_site] == ["AdamW", "Muon", "Mine"]
-    assert any("Sparse, one site alone" in note for note in comparison.notes)
+def test_all_methods_fit_a_site_of_one_gpu_and_differences_are_stated(comparison):
+    assert [one.method for one in comparison.choices.values() if one.is_one_site] == ["AdamW", "Muon", "Sparse", "Mine"]
     assert comparison.fixed_settings == {"Sparse": ["wire.grads=topk(k=25)"]}
     assert "global batch" in [one.condition.name for one in comparison.differences]
     assert comparison.choices["Sparse"].global_batch == 2 * comparison.choices["AdamW"].global_batch
@@ -224,7 +223,7 @@ def test_fixed_sizes_are_found(settings, fixed):
     assert list_fixed_settings(scenario) == fixed
 
 
-def test_a_method_whose_losses_depend_on_its_replicas_keeps_them_on_one_site():
+def test_a_method_whose_losses_depend_on_its_replicas_keeps_its_multiplier_on_one_site():
     settings = {**SMALL, "mesh.shards": 2, "mesh.tensor": 1, "wire.grads": "bf16"}
     [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": 2})).values()
     methods = {"AdamW": {}, "8-bit": {"wire.grads": "int8"}}
@@ -234,7 +233,7 @@ def test_a_method_whose_losses_depend_on_its_replicas_keeps_them_on_one_site():
 
     alone = comparison.choices["8-bit, one site alone"]
     plan = simdist.plan(override(cluster, {**methods["8-bit"], **alone.settings}))
-    assert plan.scenario.mesh.replicas == 2
+    assert plan.scenario.mesh.replicas == 1
     assert plan.bottleneck_bytes_per_step == 0
     assert plan.global_batch == comparison.choices["8-bit"].global_batch
     assert alone.step_seconds[1e7] == pytest.approx(plan.step_seconds)
@@ -252,7 +251,7 @@ def test_plans_name_fixed_sizes_start_ups_and_rejected_methods():
     }
     multipliers = dict.fromkeys(methods, TokenMultiplier(1.0, source="budgets"))
     comparison = compare_plans(cluster, methods, multipliers, SMALL)
-    assert ([*comparison.choices], comparison.tokens) == (["Late"], 100e9)
+    assert ([*comparison.choices], comparison.tokens) == (["Late", "Late, one site alone"], 100e9)
     assert comparison.fixed_settings == {"Late": ["compression.replicas.rank=1"]}
     assert comparison.choices["Late"].slow_link_bytes > 0
     assert comparison.setup["Model"].endswith(" 512 tokens per step")

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, WaveOps
+from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, WaveOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.program.mesh_shape import MeshShape
@@ -31,13 +31,13 @@ _MAX_METRIC_BYTES = 64
 
 
 def simulate_one_site(run: Run, conditions: Conditions) -> OneSiteTimes | None:
-    """Return the times on the fastest site at the same global batch, or None if the script compresses its messages.
+    """Return the times on the fastest site at the same global batch, or None without a recording by rank.
 
     Raises:
-        InputError: if the losses may differ on one site, or the script may not fit there.
+        InputError: if the sites are not data parallel, or the script may not fit there.
     """
     log = read_recording(run.path, conditions)
-    if not isinstance(log, EventLog) or run.saved["launch"].get("wire") or _compresses(log):
+    if not isinstance(log, EventLog):
         return None
     scenario = cast(Scenario, conditions)  # only its mesh, network and devices are read
     speeds = list_worker_speeds(scenario)
@@ -62,12 +62,6 @@ def simulate_one_site(run: Run, conditions: Conditions) -> OneSiteTimes | None:
     return OneSiteTimes(len(site), replayed.columns["simulated_seconds"], alone, steps.estimate_ends)
 
 
-def _compresses(log: EventLog) -> bool:
-    """Return whether a DDP communication hook multiplies matrices, as PowerSGD does."""
-    ops = (op for wave in log.waves for op in wave if isinstance(op, ComputeOp))
-    return any(op.purpose == "grad_reduce" and op.flops for op in ops)
-
-
 def _iter_crossing(log: EventLog, mesh: MeshShape, site: Sequence[int]) -> Iterator[list[CollectiveOp | SendOp]]:
     """Yield the transfers that leave the site in each distinct step of its ranks, without setup and teardown."""
     inside = set(site)
@@ -84,9 +78,9 @@ def _iter_crossing(log: EventLog, mesh: MeshShape, site: Sequence[int]) -> Itera
 
 
 def _check_data_parallel(steps: Sequence[Sequence[CollectiveOp | SendOp]], workers: int) -> None:
-    """Raise InputError unless sites sum their gradients in every step, and exchange nothing else that trains."""
+    """Raise InputError unless sites reduce their gradients in every step, and exchange nothing else that trains."""
     for ops in steps:
-        others = [op for op in ops if not _sums_gradients(op)]
+        others = [op for op in ops if not _reduces_gradients(op)]
         if len(others) == len(ops):
             raise InputError("its sites do not average gradients in every backward pass, as DDP and FSDP do")
         for op in others:
@@ -94,8 +88,8 @@ def _check_data_parallel(steps: Sequence[Sequence[CollectiveOp | SendOp]], worke
                 raise InputError(f"its sites exchange more than averaged gradients ({op.purpose})")
 
 
-def _sums_gradients(op: CollectiveOp | SendOp) -> bool:
-    return isinstance(op, CollectiveOp) and op.purpose == "grad_reduce" and op.op in ("all_reduce", "reduce_scatter")
+def _reduces_gradients(op: CollectiveOp | SendOp) -> bool:
+    return isinstance(op, CollectiveOp) and op.purpose == "grad_reduce"
 
 
 def _restrict_log(log: EventLog, mesh: MeshShape, site: Sequence[int], factor: int) -> EventLog:

@@ -209,7 +209,7 @@ class Comparison:
         tunings: tuning results found alongside the runs.
         baseline: the first method; None if it is not shown, or if the settings of a single method are compared.
         notes: caveats from simulations that were made for the comparison.
-        alone: the times on one site of the methods whose losses would be the same there.
+        alone: the times of the methods on one site.
         one_site_obstacles: why other methods could not be planned on one site; None if no such plan is needed.
         baseline_target: the default target, if too few methods reach it and ``target`` is a loss that they share.
         alignment: sentences on the runs that were retimed to match the others; empty if none were.

@@ -14,6 +14,8 @@ from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_tar
 from simdist.results.compare.methods import Method
 from simdist.results.io.schemas import Column
 
+KEPT_LOSSES = "It keeps the losses that were measured across sites."
+
 
 class OneSiteTimes(NamedTuple):
     """The workers of one site, and their cumulative seconds for a method's steps at the same global batch: [steps].
@@ -105,7 +107,7 @@ def explain_missing_reference(obstacles: Mapping[str, str], has_reference: bool)
         for why, labels in group_by_reason(obstacles).items()
     ]
     if not (has_reference or notes):
-        notes = ["One site alone is not shown: no synchronous method without compression reaches the target."]
+        notes = ["One site alone is not shown: no method that can run there reaches the target."]
     if notes:
         notes[-1] += " It may be faster; add a run on one site with the same global batch."
     return notes

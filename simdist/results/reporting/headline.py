@@ -13,6 +13,7 @@ from simdist.results.compare.labels import join_labels, join_words, quote_label,
 from simdist.results.compare.loss_metrics import round_target_up
 from simdist.results.compare.methods import find_shared_loss, list_reaching
 from simdist.results.compare.missed_targets import find_near_misses
+from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.compare.winners import describe_alternatives, find_leaders, name_winner
@@ -122,7 +123,7 @@ def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> lis
         return []
     workers = comparison.first_runs[alone.method].summary.get("workers")
     verb = "takes" if alone.workers == 1 else "take"
-    notes = [f"One site alone: {alone.workers} of the {workers} workers {verb} the whole batch, without the slow link."]
+    notes = [f"One site alone: {alone.workers} of the {workers} workers {verb} the whole batch. {KEPT_LOSSES}"]
     across = comparison.ranges_across_sites
     if {one.labels[0] for one in across} - {label for one in ranges for label in one.labels}:
         parts = [one.names[0] + (f" up to {one.end.text}" if one.end else "") for one in across]

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from simdist.communication.descriptors import CollectiveOp
 from simdist.errors import InputError
 from simdist.results.compare.loss_metrics import UNSENT_BYTES, UNSENT_SECONDS
@@ -44,4 +46,4 @@ def time_exchange(run: Run, changes: Mapping[str, Any]) -> StepColumns:
         seconds = replay(open_recording([((exchange,),)]), settings).columns["simulated_seconds"][-1]
     except InputError:  # a report loads no topology of the user's, so each worker is given a link of its own
         seconds = 8 * unsent.max() / (changes.get("network.bandwidth") or run.bandwidth or float("inf"))
-    return {UNSENT_SECONDS: seconds * (unsent > 0)}
+    return {UNSENT_SECONDS: np.where(unsent > 0, seconds, 0.0)}
