@@ -467,6 +467,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.workloads.footprint": "simdist.workloads.activation_memory",
     "simdist.workloads.fused_kernels": "simdist.workloads.fused_kernel_memory",
     "simdist.workloads.module": "simdist.workloads.user_module",
+    "simdist.workloads.module_adapter.initial_values": "simdist.compat.initial_values",
     "simdist.workloads.module_checks": "simdist.workloads.module_adapter.probe",
     "simdist.workloads.module_layout": "simdist.workloads.module_adapter.layout",
     "simdist.workloads.module_shapes": "simdist.workloads.module_adapter.meta_module",
