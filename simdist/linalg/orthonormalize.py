@@ -100,7 +100,8 @@ class GramFactor(NamedTuple):
         """Return the orthonormal ``Q = w R^-1`` of ``w = Q R`` in ``dtype``; columns dropped as dependent are zero."""
         columns = w.to(dtype) * self.weight.to(dtype)
         q = torch.linalg.solve_triangular(self.lower.mT.to(dtype), columns, upper=True, left=False)
-        return torch.where(self.keep, q, torch.zeros_like(q))
+        del columns
+        return torch.where(self.keep, q, 0.0)
 
 
 def mask_with_identity(keep: Tensor, square: Tensor) -> Tensor:
@@ -156,7 +157,7 @@ def factorize_gram(
     finite = torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     half = _is_representable(gram, torch.float16)
     finite = finite & ~(half & (gram.amax(dim=(-2, -1), keepdim=True) == _FP16_MAX))
-    gram = torch.where(finite, gram, torch.zeros_like(gram))
+    gram = torch.where(finite, gram, 0.0)
     squares = gram.diagonal(dim1=-2, dim2=-1)
     min_square = (
         noise**2 * squares.sum(dim=(-2, -1) if blocks else -1, keepdim=True) if floor is None else floor.square()
@@ -181,6 +182,7 @@ def factorize_gram(
     # replicated, so all workers take the same branch.
     if not decide(ok.all(), True):
         fallback, independent = _cholesky_without_dependent_columns(scaled, tolerance)
+        del scaled
         lower = torch.where(ok[..., None, None], lower, fallback)
         keep = above_noise & torch.where(ok[..., None], torch.ones_like(above_noise), independent)
     dependent = (above_noise & ~keep).any(dim=-1)[..., None, None] | ~finite

@@ -90,7 +90,9 @@ class AdamWBase(Rule):
             return None
         step = state.step + 1
         corrections = self._compute_corrections(step, x.dtype)
-        if type(self).decayed is Rule.decayed and can_compile(x, corrections):
+        # One shard's update is a small part of its step, which does not repay numba's 130 MB in every actor.
+        is_one_shard = stack.mesh.shards > 1 and worker.index is not None
+        if not is_one_shard and type(self).decayed is Rule.decayed and can_compile(x, corrections):
             divisors = [float(one.max()) for one in corrections]
             update_compiled(tensors, self.betas, divisors, lr, self.eps, float(self.decayed(stack, x.new_ones(()), lr)))
             return AdamWState(state.mean, state.square, step)

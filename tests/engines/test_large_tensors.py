@@ -200,3 +200,14 @@ def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, mo
     lower_thresholds(monkeypatch)
     monkeypatch.setattr(adamw_kernel, "MIN_COMPILED_ELEMENTS", 10**9)
     assert train(tmp_path / "blocks").summary["params_sha256"] == expected
+
+
+@pytest.mark.parametrize(
+    ("engine", "shards", "is_compiled"), [("inline", 2, False), ("inline", 1, True), ("stacked", 2, True)]
+)
+def test_a_worker_with_one_shard_does_not_load_numba(engine, shards, is_compiled, tmp_path, monkeypatch):
+    lower_thresholds(monkeypatch)
+    calls = []
+    monkeypatch.setattr("simdist.optimizers.adamw.update_compiled", lambda *arguments: calls.append(arguments))
+    train(tmp_path, engine={"name": engine}, mesh={"shards": shards}, optimizer={"name": "adamw", "lr": 0.01})
+    assert bool(calls) == is_compiled

@@ -142,8 +142,11 @@ async def gram_qr(
         floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
         second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part, matrix_dim))
         q = second.solve(q, dtype)
-        upper = second.upper @ upper
         keep = keep & second.keep
+        correction = second.upper
+        del second
+        upper = correction @ upper
+        del correction
     return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, layout, blocks), squares)
 
 
@@ -166,7 +169,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
         lengths = kept.diagonal(dim1=-2, dim2=-1).flatten(start + 1)
         norm = kept.flatten(start).norm(dim=-1, keepdim=True)
         keep = keep & ~find_storage_noise(lengths, norm, layout.m, layout.n, dtype).reshape(keep.shape)
-    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), mask_with_identity(keep, upper), keep)
+    return PositiveQR(torch.where(keep, q, 0.0), mask_with_identity(keep, upper), keep)
 
 
 async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str, matrix_dim: int) -> Tensor:
