@@ -66,7 +66,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
-    notices += explain_one_replica({"A": first, "B": second})
+    if first.scenario.get("optimizer") != second.scenario.get("optimizer"):
+        notices += explain_one_replica({"A": first, "B": second})
     notices += describe_training_notes([first, second]) + describe_memory_shortages([first, second])
     notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     notices += [

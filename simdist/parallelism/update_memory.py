@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from simdist.linalg.blockwise import has_blocks
 from simdist.optimizers.concurrent_updates import update_together
-from simdist.optimizers.cost_accounting import apply_update
+from simdist.optimizers.cost_accounting import apply_update, select_donation
 from simdist.parallelism.layout import Layout
 from simdist.parallelism.replica import MAX_CONCURRENT_BATCHES
 from simdist.parallelism.worker_state import WorkerState
@@ -25,7 +24,7 @@ async def measure_update_bytes(layout: Layout, worker: Worker, state: WorkerStat
     updates = []
     grads = [torch.empty_like(x) for x in state.params]
     for a, x, grad, rule in zip(layout.assignments, state.params, grads, state.rules, strict=True):
-        is_large = has_blocks(torch.empty(()).expand(x.shape))
+        is_large = select_donation(Donation(), a, torch.empty(()).expand(x.shape), {}) is not None
         is_in_place = may_overwrite and is_large and a.rule.steps_in_place(rule, x.dtype)
         if not (is_in_place and a.rule.elementwise):  # such a step needs no temporaries
             named = a.worker(worker).labelled("optimizer", a.stack.title, method=a.rule.name)

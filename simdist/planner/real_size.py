@@ -11,7 +11,6 @@ from simdist.codecs.config import get_cached_codec
 from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
-from simdist.optimizers.base import Rule
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
@@ -32,6 +31,7 @@ from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
 from simdist.scenario import Scenario
+from simdist.scenario.compression_warnings import can_average_gradients
 from simdist.scenario.overrides import override
 from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
 from simdist.units import format_count, format_size
@@ -187,7 +187,7 @@ def _carry_over(
 ) -> CarriedOver:
     scenario = planned.scenario
     # Unless an optimizer averages the gradients itself, its messages only share out its work.
-    averages = type(scenario.optimizer.unwrap()).syncs_replicas is not Rule.syncs_replicas
+    averages = can_average_gradients(scenario.optimizer.unwrap())
     skipped = ["activations", "activation_grads", *([] if averages else ["optimizer"])]
 
     def measure(

@@ -32,6 +32,11 @@ def review_compression(scenario: Scenario, job: Job) -> Iterator[str]:
                 yield f"{key}: select_for is not called, because each message holds several parameters"
 
 
+def can_average_gradients(rule: Rule) -> bool:
+    """Return whether an optimizer's own messages can replace the all-reduce of gradients between replicas."""
+    return type(rule).syncs_replicas is not Rule.syncs_replicas
+
+
 def _note_compressor(scenario: Scenario, job: Job, axis: str) -> Iterator[str]:
     averaged = scenario.schedule.averages(axis, job)
     given = job.compressions.on(axis)
@@ -57,7 +62,7 @@ def _note_compressor(scenario: Scenario, job: Job, axis: str) -> Iterator[str]:
 
 def _note_factors(scenario: Scenario, job: Job) -> Iterator[str]:
     rule = job.rule
-    replaces_all_reduce = rule.by_matrix and type(rule).syncs_replicas is not Rule.syncs_replicas
+    replaces_all_reduce = rule.by_matrix and can_average_gradients(rule)
     has_matrices = any(param.role == "matrix" and param.moves for unit in job.task.units for param in unit.params)
     if replaces_all_reduce and has_matrices and scenario.mesh.replicas == 1 and scenario.mesh.shards > 1:
         yield (

@@ -11,7 +11,6 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from simdist.codecs import native
 from simdist.errors import InputError, suggest
 from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
 from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
@@ -23,7 +22,7 @@ from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plans
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
-from simdist.results.compare.grouping import select_method_settings
+from simdist.results.compare.grouping import NATIVE_CODECS, select_method_settings
 from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
@@ -156,7 +155,7 @@ def _keep_compared_dtypes(methods: Mapping[str, dict[str, Any]], runs: Mapping[s
             grads = precision.get("reduce_dtype") or params
             for key, sent in (("wire.params", params), ("wire.grads", grads), ("wire.factors", dtype)):
                 if methods[other].get(key) in ("bf16", "fp16"):
-                    methods[label].setdefault(key, native(sent))
+                    methods[label].setdefault(key, NATIVE_CODECS[sent])
 
 
 @contextmanager

@@ -57,7 +57,7 @@ _VERBATIM = {
     "launch.args": "with {}",
 }
 #: dtype -> the codec that is a no-op for it
-_NATIVE = {"float32": "fp32", "float64": "fp64", "bfloat16": "bf16"}
+NATIVE_CODECS = {"float32": "fp32", "float64": "fp64", "bfloat16": "bf16", "float16": "fp16"}
 
 
 @dataclass(frozen=True)
@@ -182,7 +182,7 @@ def label_runs(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -
 
 def _flatten_scenario(scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Flatten a scenario to dotted keys, omitting ``None`` values and communication dtypes that change nothing."""
-    native = _NATIVE.get(str(scenario.get("dtype", "float32")))
+    native = NATIVE_CODECS.get(str(scenario.get("dtype", "float32")))
     return {
         key: value
         for key, value in flatten_config(scenario).items()

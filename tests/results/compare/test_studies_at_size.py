@@ -33,7 +33,7 @@ def build_cluster(sites=2, **settings):
 def replace_plans(monkeypatch):
     """Give every method one second per step, and keep its overrides as its chosen settings. Draw no figure."""
 
-    def compare_plans(cluster, methods, multipliers, given, tokens, aliases=None, keep_forms=False):
+    def compare_plans(cluster, methods, multipliers, given, tokens, aliases=None, keep_forms=False, studied=()):
         assert keep_forms == (aliases is not None)
         choices = {
             label: Choice((aliases or {}).get(label, label), {1e8: 1.0, 1e10: 1.0}, 1, settings=settings)
@@ -42,6 +42,7 @@ def replace_plans(monkeypatch):
         return RealSizeComparison(choices, multipliers, cluster.name, 10**9, 86400, "tokens", 1e9, exact=["Base"])
 
     monkeypatch.setattr(real_size, "compare_plans", compare_plans)
+    monkeypatch.setattr(real_size, "add_larger_batch", lambda comparison, *_: comparison)
     monkeypatch.setattr(real_size_report, "plot_real_size", lambda comparison: None)
     monkeypatch.setattr(real_size_report, "embed_figures", lambda drawn, folder: {drawn[0].name: {"svg": ""}})
 
@@ -77,7 +78,6 @@ def test_a_method_keeps_its_settings_and_its_multiple_of_the_batch(write_study):
     ("study", "sites", "caveat"),
     [
         ({}, 2, None),
-        ({}, 3, "of Rival were measured with mesh.replicas=2"),
         ({"parameters": 0}, 2, "number of parameters"),
         ({"changes": {"dtype": "float64"}}, 2, "differ in dtype"),
     ],
