@@ -90,6 +90,7 @@ nav:
           - docs/findings/encodings.md
           - docs/findings/optimizers.md
           - docs/findings/orth_dion.md
+          - docs/findings/fsdp.md
           - docs/findings/slow_links.md
           - docs/findings/ladder.md
           - docs/findings/real_size.md

@@ -18,14 +18,15 @@ from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: The optimizer of the embeddings, the head and the norms.
-AUXILIARY = AdamW(lr=0.04)
+AUXILIARY = AdamW(lr=0.08)
 MATRIX: dict[str, Any] = {"weight_decay": 0.0, "scale": "spectral", "auxiliary": AUXILIARY}
+#: The settings that analysis/findings/fsdp/trials.csv selects.
 METHODS: dict[str, Rule] = {
-    "AdamW": GroupedAdamW(lr=0.008, betas=(0.75, 0.95), weight_decay=0.0, auxiliary=AUXILIARY),
+    "AdamW": GroupedAdamW(lr=0.008, betas=(0.5, 0.95), weight_decay=0.0, auxiliary=AUXILIARY),
     "Muon (all-to-all)": Muon(lr=0.06, mu=0.75, form="owner", **MATRIX),
     "Muon (all-gather)": Muon(lr=0.06, mu=0.75, form="gather", **MATRIX),
-    "Dion d/4": Dion(lr=0.06, mu=0.5, rank_fraction=0.25, **MATRIX),
-    "Orth-Dion d/4": OrthDion(lr=0.06, form="momentum", rank_fraction=0.25, **MATRIX),
+    "Dion d/4": Dion(lr=0.09, mu=0.5, rank_fraction=0.25, **MATRIX),
+    "Orth-Dion d/4": OrthDion(lr=0.09, form="momentum", rank_fraction=0.25, **MATRIX),
 }
 
 

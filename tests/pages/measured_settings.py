@@ -12,9 +12,16 @@ from typing import NamedTuple
 import pandas as pd
 
 from analysis.findings import studies
+from analysis.findings.fsdp import train as fsdp
 from analysis.findings.intervals import design as intervals
 from analysis.findings.recipes import design, outcomes
-from scenarios import bandwidth_vs_convergence, low_communication, low_communication_study, rank_mismatch
+from scenarios import (
+    bandwidth_vs_convergence,
+    fsdp_optimizers,
+    low_communication,
+    low_communication_study,
+    rank_mismatch,
+)
 from simdist import Scenario
 from simdist.planner.candidates import BASELINE, list_candidates, select_precision
 from simdist.scenario.overrides import override
@@ -189,6 +196,15 @@ CLAIMS = [
         dict.fromkeys(["steps", "lr_schedule.warmup", "workload.validation_batches"], "it is half as long"),
     ),
     *list_script_claims(rank_mismatch, studies.small, "small", ["Dion"], RANK_MISMATCH),
+    *(
+        Claim(
+            "scenarios/fsdp_optimizers.py",
+            method,
+            partial(fsdp.build_scenario, fsdp.HERE, method, shards=4, bits=16),
+            partial(select_method, fsdp_optimizers, method),
+        )
+        for method in fsdp_optimizers.METHODS
+    ),
 ]
 #: Places that cite a study without presenting its results as settings, with the reason.
 NOT_MEASURED = {
