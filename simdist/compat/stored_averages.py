@@ -11,9 +11,14 @@ _PARTIAL_EXCHANGES = ("gossip", "dfedsam", "dadao", "monna", "noloco", "sparta",
 
 def may_score_averages(scenario: Mapping[str, Any]) -> bool:
     """Return False if a stored scenario's replicas are known to be equal after every step."""
-    return (scenario.get("schedule") or {}).get("name", "every_step") not in _ONE_MODEL
+    return _get_schedule_name(scenario) not in _ONE_MODEL
 
 
 def keeps_replicas_apart(scenario: Mapping[str, Any]) -> bool:
     """Return whether a stored scenario's replicas are known to differ even after they have communicated."""
-    return (scenario.get("schedule") or {}).get("name") in _PARTIAL_EXCHANGES
+    return _get_schedule_name(scenario) in _PARTIAL_EXCHANGES
+
+
+def _get_schedule_name(scenario: Mapping[str, Any]) -> object:
+    schedule = scenario.get("schedule") or "every_step"
+    return schedule.get("name") if isinstance(schedule, Mapping) else schedule

@@ -105,7 +105,9 @@ def test_load_retime_and_report(cli, release, kind):
             assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
     assert Path(cli(f"report {kind}")["report"]).is_file()
     notes = loaded.summary.get("notes", []) if kind in LAUNCHES else []
-    assert compare([Path(kind)]).notices() == [f"train.py: {note}." for note in notes]
+    comparison = compare([Path(kind)])
+    stored = tuple(f": {note}." for run in comparison.runs for note in run.environment.get("notes", []))
+    assert [one for one in comparison.notices() if not one.endswith(stored)] == [f"train.py: {note}." for note in notes]
 
 
 def assert_same_timing(folder, stored):

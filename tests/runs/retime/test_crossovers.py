@@ -6,6 +6,7 @@ import pytest
 
 import simdist
 from simdist.results.compare.loss_metrics import time_to_loss
+from simdist.runs.retime.unsent_averages import charge_unsent_averages
 from simdist.studies.comparison import build_comparison
 from tests.schedules.test_invariants import DECODER, configure
 
@@ -35,7 +36,7 @@ def test_the_fastest_changes_within_three_percent_of_each_crossover(tmp_path, sc
         if label not in runs:
             return comparison.one_site.seconds
         [retimed] = runs[label].retime(bandwidth=rate)
-        return time_to_loss(retimed.record.steps, 100.0, comparison.target.kind)
+        return time_to_loss(charge_unsent_averages(retimed.record).steps, 100.0, comparison.target.kind)
 
     ranges = comparison.ranges
     assert len(ranges) > 1
