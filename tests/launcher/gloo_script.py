@@ -6,6 +6,7 @@ save their flight recorder's entries and run ``call_table``. Each rank writes ``
 
 from __future__ import annotations
 
+import faulthandler
 import importlib
 import json
 import multiprocessing
@@ -26,6 +27,8 @@ from tests.launcher import call_table
 METHODS = ("fsdp", "ddp")
 #: Steps per method. DDP rebuilds its buckets in the second, and the last includes whatever follows training.
 STEPS = 4
+#: After this time, a real rank prints its stacks and exits. It needs about five seconds.
+STALL_SECONDS = 80
 
 
 def run_plain_collectives(rank: int, world: int) -> list[float]:
@@ -43,9 +46,10 @@ def run_plain_collectives(rank: int, world: int) -> list[float]:
     return [float(value) for y in (summed, largest, shared, gathered, scattered, exchanged) for value in y]
 
 
-def run_rank(folder: Path, rank: int, world: int, port: Any = None) -> None:
-    """Run one rank; on real gloo if ``port`` is given, which is a queue for the port of rank 0's store."""
+def run_rank(folder: Path, rank: int, world: int, port: Any = None, finished: Any = None) -> None:
+    """Run one rank. Real gloo ranks get a queue for the ``port`` of rank 0's store, and the barrier ``finished``."""
     if real := port is not None:
+        faulthandler.dump_traceback_later(STALL_SECONDS, exit=True)
         store = dist.TCPStore("127.0.0.1", port.get() if rank else 0, is_master=rank == 0)
         port.put(store.port)
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(store.port))
@@ -65,7 +69,11 @@ def run_rank(folder: Path, rank: int, world: int, port: Any = None) -> None:
         c10d: Any = torch._C._distributed_c10d
         results["entries"] = pickle.loads(c10d._dump_fr_trace(includeStackTraces=False))["entries"]
         results["calls"] = call_table.run_calls(rank, real)
+        finished.wait()
     (folder / f"{rank}.json").write_text(json.dumps(results), "utf-8")
+    if real:
+        # The teardown is not under test. It joins gloo's threads, which may still need the GIL to release a tensor.
+        os._exit(0)
     dist.destroy_process_group()
 
 
@@ -74,8 +82,8 @@ def run_gloo(folder: Path, world: int) -> None:
     importlib.import_module("torch._dynamo")  # each rank's optimizer would import it
     os.environ.update(GLOO_SOCKET_IFNAME="lo", TORCH_FR_BUFFER_SIZE="2000")
     fork = multiprocessing.get_context("fork")
-    port = fork.SimpleQueue()
-    ranks = [fork.Process(target=run_rank, args=(folder, rank, world, port), daemon=True) for rank in range(world)]
+    shared = (fork.SimpleQueue(), fork.Barrier(world))
+    ranks = [fork.Process(target=run_rank, args=(folder, rank, world, *shared), daemon=True) for rank in range(world)]
     for rank in ranks:
         rank.start()
     for rank in ranks:

@@ -58,6 +58,9 @@ def called(tmp_path_factory: pytest.TempPathFactory) -> Run:
 def real(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     folder = tmp_path_factory.mktemp("gloo")
     done = WARM_PYTHON.run(gloo_script.__file__, folder, WORLD)
+    if "Timeout (" in done.stderr:  # real gloo can stall in this script, which says nothing about the launcher
+        print(done.stderr)
+        done = WARM_PYTHON.run(gloo_script.__file__, folder, WORLD)
     assert done.returncode == 0, done.stderr
     return read_ranks(folder)
 
