@@ -18,14 +18,13 @@ _RESERVED_STYLES = {
     "Muon": 1,
     "Dion": 2,
     "Orth-Dion": 3,
-    "Orth-Dion (momentum)": 3,
     "DiLoCo": 4,
     "Streaming DiLoCo": 5,
     "MuLoCo": 6,
     "SparseLoCo": 8,
 }
-#: A label may state its method's bits, as in ``4-bit Muon`` or ``Muon, 4-bit``.
-_BITS = re.compile(r"^\d+-bit |, \d+-bit$")
+#: A label may say more than its method's name, as ``4-bit Muon`` and ``Orth-Dion d/4`` do.
+_METHOD = re.compile(rf"(?<![\w-])({'|'.join(_RESERVED_STYLES)})(?![\w-])")
 
 
 def choose_style_indices(labels: Sequence[str]) -> list[int]:
@@ -37,11 +36,13 @@ def choose_style_indices(labels: Sequence[str]) -> list[int]:
     [1, 2, 0]
     >>> choose_style_indices(["Orth-Dion, 4-bit", "8-bit Muon", "16-bit Muon", "8-bit Dion", "Dion"])
     [3, 1, 0, 4, 2]
+    >>> choose_style_indices(["Orth-Dion d/4", "AdaDion", "Streaming DiLoCo with Muon", "Muon (all-to-all)"])
+    [3, 0, 5, 1]
     """
     owners: dict[int, str] = {}
     for label in sorted(labels, key=lambda label: label not in _RESERVED_STYLES):
-        if (method := _BITS.sub("", label)) in _RESERVED_STYLES:
-            owners.setdefault(_RESERVED_STYLES[method], label)
+        if method := _METHOD.search(label):
+            owners.setdefault(_RESERVED_STYLES[method[0]], label)
     reserved = {label: index for index, label in owners.items()}
     free = (index for index in count() if index not in owners)
     return [reserved[label] if label in reserved else next(free) for label in labels]
