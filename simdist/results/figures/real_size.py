@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -63,14 +64,17 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
         entries.append((line, f"{label} ({multiplier.text}{remark})" if label in styles else label))
     bottom = axes.dataLim.y0 / 1.15
     top = 1.15 * min(axes.dataLim.y1, max(_MAX_SLOWDOWN * np.min(lines, axis=0).max(), 2 * np.min(lines, axis=1).max()))
+    # On slower links, every curve across sites is above the axes.
+    start = dense[np.argmax(np.min(lines[: len(styles) or None], axis=0) <= top)]
     set_bandwidth_axis(axes, rates)
+    axes.set_xlim(left=start / 1.15)
     setup = ", ".join(filter(None, [comparison.caption, comparison.batch_text]))
     axes.set_xlabel(f"Bandwidth between sites (log scale)\n{wrap_label(setup, 70)}")
     axes.set_yscale("log")
     axes.set_ylim(bottom, top)
     set_log_ticks(axes.yaxis, bottom, top, plain_number)
     axes.set_ylabel(wrap_label(f"Planned days for {comparison.model} to {comparison.goal} (log scale)", 42))
-    shade_ranges(axes, comparison.ranges, styles)
+    shade_ranges(axes, [replace(one, low=max(one.low, start)) for one in comparison.ranges if one.high > start], styles)
     add_legend_above(figure, [*entries, (Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), "sensitivity band")])
     size = comparison.measured_parameters
     origin = (

@@ -12,6 +12,7 @@ from simdist.results.compare.interpolation import interpolate_seconds
 from simdist.results.compare.real_size import Choice, RealSizeComparison
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.figures.real_size import plot_real_size
 
 RATES = [10.0**power for power in range(7, 12)]
 BASELINE = TokenMultiplier(1.0, source="budgets", is_baseline=True)
@@ -97,3 +98,11 @@ def test_a_trend_that_could_reverse_the_verdict_prevents_a_winner(method, is_ris
     comparison = replace(comparison, trends={method: Trend(1000, TokenMultiplier(1.234), is_rising)})
     assert list_verdicts(comparison) == [("B", rival)]
     assert "1.23×" in comparison.conclusion.splitlines()[0]
+
+
+def test_the_figure_begins_where_a_curve_enters_it():
+    [axes] = plot_real_size(build({"A": (1, 1e11)}, {"A": BASELINE}, {"A": 2})).axes
+    seconds_at_top = axes.get_ylim()[1] * 86400 / 100  # per step: there are 1,000 tokens in batches of 10
+    enters = 1e11 / (seconds_at_top - 1)
+    assert axes.get_xlim()[0] == pytest.approx(enters, rel=0.2)
+    assert min(one.get_x() for one in axes.patches if one.get_gid() == "range") == pytest.approx(enters, rel=0.2)
