@@ -29,7 +29,7 @@ _JOB = {
     "engine": {"name": "stacked", "threads": 1},
 }
 _GRIDS = {
-    "schedule.outer.momentum": [0.15, 0.3, 0.6],
+    "schedule.outer.momentum": [0.15, 0.3, 0.6, 0.8],
     "schedule.outer.lr": [0.571, 0.8, 1.12],
     "optimizer.lr": [0.0533, 0.08, 0.12],
     "optimizer.auxiliary.lr": [0.04, 0.08, 0.16],
