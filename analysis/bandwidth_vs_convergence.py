@@ -42,7 +42,7 @@ def main(arguments: list[str] | None = None) -> None:
     all_tables = [*build_tables(comparison), sent(comparison)]
     for table in all_tables:
         (given.out / f"{table.name}.csv").write_text(table.csv(), encoding="utf-8")
-    print(f"{state_conclusion(comparison)}\n\n{format_headline_table(comparison)}\n", flush=True)
+    print(f"{state_conclusion(comparison, with_details=False)}\n\n{format_headline_table(comparison)}\n", flush=True)
     for caveat in (*comparison.notices(), *comparison.cautions):
         print(textwrap.fill(f"Note: {caveat}", 100), file=sys.stderr)
     if given.verbose:

@@ -112,7 +112,7 @@ def report_command(
     elif selected is not None:
         show_tables(selected)
     else:
-        _print_summary(comparison)
+        _print_summary(comparison, verbose)
         if verbose or changes:  # --set affects only the table of required bandwidths
             names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
@@ -168,8 +168,8 @@ def write_csv(found: Sequence[Table], folder: Path) -> None:
         raise InputError(f"--csv: cannot write to {folder}: {error}; expected a folder") from error
 
 
-def _print_summary(comparison: Comparison) -> None:
-    lines = state_conclusion(comparison).splitlines()
+def _print_summary(comparison: Comparison, verbose: bool) -> None:
+    lines = state_conclusion(comparison, with_details=verbose).splitlines()
     print(*(wrap(line, "    " * line.startswith(" ")) for line in lines), sep="\n", end="\n\n")
     if comparison.rungs:
         show_tables([build_ladder_table(comparison)])

@@ -25,7 +25,6 @@ from simdist.planner.site_selection import plan_best_site
 from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
-from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
@@ -133,7 +132,7 @@ def compare_plans(
     if has_slow_links and not any(choice.is_one_site for choice in choices.values()):
         notes.append("One site alone is not shown, and may be faster.")
     if any(choice.is_one_site and choice.method not in exact for choice in choices.values()):
-        notes.append(f"One site alone has fewer replicas, and no compression between them. {KEPT_LOSSES}")
+        notes.append("One site alone has fewer replicas and no compression, but the losses measured across sites.")
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")

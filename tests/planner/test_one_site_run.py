@@ -8,7 +8,6 @@ from simdist.errors import InputError
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.one_site_run import is_exact, plan_one_site
 from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.figures.time_vs_bandwidth import plot_time_vs_bandwidth
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.reporting.headline import build_headline_table, state_conclusion
@@ -88,7 +87,7 @@ def test_an_inexact_method_has_its_own_losses_at_the_times_of_one_site(changes, 
     comparison = build_comparison([across.folder])
     kept = {**across.record.steps, "simulated_seconds": alone.record.steps["simulated_seconds"]}
     assert comparison.one_site.seconds == pytest.approx(time_to_loss(kept, comparison.target.loss))
-    assert KEPT_LOSSES in state_conclusion(comparison)
+    assert "losses measured across sites" in state_conclusion(comparison, with_details=False)
 
 
 @pytest.mark.parametrize("name", ["fedavg", "async_local_sgd"])

@@ -14,8 +14,6 @@ from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_tar
 from simdist.results.compare.methods import Method
 from simdist.results.io.schemas import Column
 
-KEPT_LOSSES = "It keeps the losses that were measured across sites."
-
 
 class OneSiteTimes(NamedTuple):
     """The workers of one site, and their cumulative seconds for a method's steps at the same global batch: [steps].

@@ -100,27 +100,25 @@ def winners_hold(comparison: Comparison, other: Comparison) -> bool:
     return _measure_shift(comparison, other) is not None
 
 
-def describe_alternatives(comparison: Comparison) -> str:
-    """Return which assumptions overturn the winners and which do not; empty if none was tried."""
-    overturning = []
-    holding = {}
-    for alternative in comparison.alternatives:
-        if (other := alternative.comparison) is None:
-            continue
-        if (shift := _measure_shift(comparison, other)) is not None:
-            holding[alternative.name] = shift
-        else:
-            names = [name_winner(other, fastest) for fastest in list_winners(other)]
-            overturning.append(f"{alternative.name} ({'only ' * (len(names) == 1)}{', then '.join(names)})")
-    is_single = len(list_winners(comparison)) == 1
-    subject = "The winner" if is_single else "The winners"
-    sentences = []
-    if overturning:
-        sentences.append(f"{subject} change{'s' * is_single} {join_words(overturning)}.")
-        subject = "It" if is_single else "They"
-    if holding:
-        sentences.append(f"{subject} hold{'s' * is_single} {_join_names([*holding])}{_describe_shift(holding)}.")
-    return " ".join([*sentences, *_describe_untested(comparison.alternatives)])
+def describe_changed_winners(comparison: Comparison) -> list[str]:
+    """Return a sentence on the assumptions that overturn the winners. If there are several, one on each follows."""
+    changes = {
+        name: ", then ".join(name_winner(other, fastest) for fastest in list_winners(other))
+        for name, _, other, _ in comparison.alternatives
+        if other and not winners_hold(comparison, other)
+    }
+    start = "The winner changes" if len(list_winners(comparison)) == 1 else "The winners change"
+    sentences = [f"{start} {name}, to {winners}." for name, winners in changes.items()]
+    return [f"{start} {_join_names([*changes])}.", *sentences] if len(changes) > 1 else sentences
+
+
+def describe_other_assumptions(comparison: Comparison) -> list[str]:
+    """Return sentences on the assumptions under which the winners hold, and on those that could not be tested."""
+    shifts = {name: _measure_shift(comparison, other) for name, _, other, _ in comparison.alternatives if other}
+    holding = {name: shift for name, shift in shifts.items() if shift is not None}
+    start = "The winner holds" if len(list_winners(comparison)) == 1 else "The winners hold"
+    held = [f"{start} {_join_names([*holding])}{_describe_shift(holding)}."] if holding else []
+    return [*_describe_untested(comparison.alternatives), *held]
 
 
 def _join_names(names: Sequence[str]) -> str:

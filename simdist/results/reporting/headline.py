@@ -11,12 +11,17 @@ from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.fastest_ranges import FastestRange, describe_imprecision
 from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
 from simdist.results.compare.loss_metrics import round_target_up
+from simdist.results.compare.margins import format_factor
 from simdist.results.compare.methods import find_shared_loss, list_reaching
 from simdist.results.compare.missed_targets import find_near_misses
-from simdist.results.compare.one_site import KEPT_LOSSES
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
-from simdist.results.compare.winners import describe_alternatives, find_leaders, name_winner
+from simdist.results.compare.winners import (
+    describe_changed_winners,
+    describe_other_assumptions,
+    find_leaders,
+    name_winner,
+)
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
@@ -37,6 +42,7 @@ from simdist.results.summary_tables.privacy import add_epsilon_column
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
 _MIN_LABEL_WIDTH = 12
+_MAX_CAVEATS = 3
 
 
 class Conclusion(NamedTuple):
@@ -44,21 +50,22 @@ class Conclusion(NamedTuple):
 
     Attributes:
         statements: sentences, of which the last introduces ``ranges`` if there are any.
-        ranges: each range of bandwidth, with the name of what is fastest there and a remark in parentheses, if any.
-        robustness: whether the winners hold under other assumptions; empty if that was not tested.
-        notes: definitions and qualifications.
+        ranges: each range of bandwidth, with the name of what is fastest there and its lead.
+        caveats: the most important qualifications, of one sentence each.
+        details: the other qualifications, for the page and JSON.
     """
 
     statements: list[str]
     ranges: list[tuple[FastestRange, str, str]]
-    robustness: str
-    notes: list[str]
+    caveats: list[str]
+    details: list[str]
 
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
     """Return what is fastest in each range of bandwidth or, without ranges, the best time, final loss and bytes."""
     statements = comparison.condition_notes
-    robustness = describe_alternatives(comparison)
+    changes = describe_changed_winners(comparison)
+    assumptions = describe_other_assumptions(comparison)
     if comparison.data.mixes_revisions:
         statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
@@ -67,7 +74,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         statements.append(f"Among the {len(comparison.shown)} methods shown:")
     if comparison.lacks_losses:
         statements += [f"{_describe_steps(comparison)}.", f"No loss was recorded; {_describe_bytes(comparison)}."]
-        return Conclusion(statements, [], robustness, [])
+        return Conclusion(statements, [], [*changes[:1], *assumptions], changes[1:])
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         rate = "download rate" if comparison.fixed_upload else "bandwidth"
@@ -77,22 +84,29 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         alone = describe_one_site(comparison)
         statements += [f"{alone}.", f"Across sites: {times}."] if alone else [f"{times}."]
         statements.append(f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.")
-    notes = [*_explain_one_site(comparison, ranges), *describe_imprecision(ranges), *_describe_misses(comparison)]
+    one_site = _explain_one_site(comparison, ranges)
+    notes = [*_explain_shared_target(comparison), *_describe_misses(comparison), *changes[:1], *one_site[:1]]
+    notes += [*describe_imprecision(ranges), *assumptions, *one_site[1:]]
+    details = [*notes[_MAX_CAVEATS:], *changes[1:]]
     rows = [(fastest, name_winner(comparison, fastest), _qualify_lead(comparison, fastest)) for fastest in ranges]
-    return Conclusion(statements, rows, robustness, [*notes, *_explain_shared_target(comparison)])
+    for fastest, name, _ in rows:
+        if (margin := comparison.measure_margin(fastest)) and margin.challenger:
+            details.append(f"From {fastest.span}, {name} is {margin.describe()}.")
+    return Conclusion(statements, rows, notes[:_MAX_CAVEATS], details)
 
 
-def state_conclusion(comparison: Comparison) -> str:
+def state_conclusion(comparison: Comparison, with_details: bool = True) -> str:
     """Return the conclusion as lines of text, which are indented below each rung if there are several."""
     if comparison.rungs:
         lines = [describe_order(comparison)]
         for rung, own in comparison.rungs.items():
-            lines += [f"At {rung.label}:", textwrap.indent(state_conclusion(own), "  ")]
+            lines += [f"At {rung.label}:", textwrap.indent(state_conclusion(own, with_details), "  ")]
         return "\n".join(lines)
-    statements, ranges, robustness, notes = build_conclusion(comparison)
-    width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
-    rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]
-    return "\n".join(filter(None, [*statements, *rows, robustness, *notes]))
+    statements, ranges, caveats, details = build_conclusion(comparison)
+    rows = [("range", "fastest", "lead"), *((fastest.span, name, lead) for fastest, name, lead in ranges)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    table = [_GAP.join(["", *map(str.ljust, row, widths)]).rstrip() for row in rows] if ranges else []
+    return "\n".join([*statements, *table, *caveats, *(details if with_details else ())])
 
 
 def _explain_shared_target(comparison: Comparison) -> list[str]:
@@ -103,18 +117,18 @@ def _explain_shared_target(comparison: Comparison) -> list[str]:
     who = f"Only {join_labels(reaching, limit=3)}" if reaching else "No method"
     verb = "reach" if len(reaching) > 1 else "reaches"
     option = f"--target {round_target_up(default.loss):.4g}"
-    return [f"This is the lowest loss that the methods share. {who} {verb} the baseline's final loss ({option})."]
+    return [f"{who} {verb} the baseline's final loss ({option}), so the target is the lowest loss that all share."]
 
 
 def _qualify_lead(comparison: Comparison, fastest: FastestRange) -> str:
     remarks = ["tied"] if len(fastest.labels) > 1 else []
     if margin := comparison.measure_margin(fastest):
-        remarks.append(margin.describe())
+        remarks.append(f"up to {format_factor(margin.lead)}")
     if fastest.rivals:
         remarks.append(f"{join_labels(fastest.rivals, 'or', 3)} may be as fast")
     elif fastest.undecided:
         remarks.append(f"not significant at {join_words([*map(rate_label, fastest.undecided)], limit=3)}")
-    return f"({'; '.join(remarks)})" if remarks else ""
+    return "; ".join(remarks)
 
 
 def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> list[str]:
@@ -123,7 +137,8 @@ def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> lis
         return []
     workers = comparison.first_runs[alone.method].summary.get("workers")
     verb = "takes" if alone.workers == 1 else "take"
-    notes = [f"One site alone: {alone.workers} of the {workers} workers {verb} the whole batch. {KEPT_LOSSES}"]
+    who = f"{alone.workers} of the {workers} workers {verb} the whole batch"
+    notes = [f"One site alone: {who}, with the losses measured across sites."]
     across = comparison.ranges_across_sites
     if {one.labels[0] for one in across} - {label for one in ranges for label in one.labels}:
         parts = [one.names[0] + (f" up to {one.end.text}" if one.end else "") for one in across]

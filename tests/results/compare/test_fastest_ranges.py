@@ -41,7 +41,8 @@ def test_bounds_enclose_any_critical_path(count):
 
 
 def test_the_conclusion_has_one_line_per_range(three):
-    assert [" ".join(line.partition("(")[0].split()) for line in state_conclusion(three).splitlines()[1:]] == [
+    assert [" ".join(line.partition("up to")[0].split()) for line in state_conclusion(three).splitlines()[1:5]] == [
+        "range fastest lead",
         "10 Mbit/s to 24 Mbit/s Muon",
         "24 Mbit/s to 720 Mbit/s Dion",
         "720 Mbit/s to 10 Gbit/s AdamW",
@@ -82,16 +83,16 @@ def test_two_bandwidths_without_a_recording_give_one_digit_and_bounds(write_run,
 @pytest.mark.parametrize(
     ("rates", "ending"),
     [
-        ([0.02, 0.03], "AdamW or Muon (tied)"),
-        ([0.032, 0.021], "; AdamW may be as fast)"),
-        ([0.04, 0.06], "Muon (up to 2× as fast as AdamW)"),
+        ([0.02, 0.03], "AdamW or Muon tied"),
+        ([0.032, 0.021], "; AdamW may be as fast"),
+        ([0.04, 0.06], "Muon up to 2×"),
     ],
 )
 def test_a_range_is_qualified_by_the_seeds(write_run, tmp_path, rates, ending):
     for optimizer, by_seed in (("adamw", [0.02, 0.03]), ("muon", rates)):
         for seed, rate in enumerate(by_seed):
             write_run(f"{optimizer}{seed}", optimizer=optimizer, rate=rate, retimed=RATES, settings={"seed": seed})
-    assert state_conclusion(compare([tmp_path], 2.0)).endswith(ending)
+    assert " ".join(state_conclusion(compare([tmp_path], 2.0), with_details=False).split()).endswith(ending)
 
 
 @pytest.mark.parametrize(("floor", "headline", "detail"), [(1.004, ">18 s", "0.004 short"), (1.2, "never", "never")])

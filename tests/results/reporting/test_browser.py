@@ -92,7 +92,7 @@ def test_the_page_switches_between_assumptions(write_run, tmp_path, page, monkey
         (1, ["With", "<i>x</i>"], varied),
     ):
         page.get_by_label("Assumptions").select_option(index=option)
-        assert page.inner_text("#conclusion").split() == [*heading, *state_conclusion(expected).split()]
+        assert read_conclusion(page) == [*heading, *state_conclusion(expected).split()]
         cells = [text for row in build_headline_table(expected).texts for text in row]
         assert page.locator("#headline td").all_inner_texts() == cells
         if has_losses:
@@ -126,7 +126,7 @@ def check_targets(page, comparison):
     start, alone = page.inner_text("#conclusion"), "AdamW on one site alone"
     for loss, winners in ((1.2, [alone, alone, "AdamW"]), (1.4, [alone, DION, "AdamW"]), (3.0, [alone, DION, DION])):
         expected = move_target(page, comparison, loss)
-        assert page.inner_text("#conclusion").split() == state_conclusion(expected).split()
+        assert read_conclusion(page) == state_conclusion(expected).split()
         shapes = page.locator("#race .drawn").evaluate("chart => chart.layout.shapes")
         shaded = [(one["x0"], one["x1"]) for one in shapes if one.get("name") == "range"]
         assert shaded == [(one.low, one.high) for one in expected.ranges]
@@ -159,6 +159,8 @@ def check_downloads(page, comparison, folder):
     assert download("#headline", "CSV").decode() == table.csv()
     assert download("#headline", "LaTeX").decode() == table.latex()
     assert b"validation loss 1.5" in download("#race", "SVG")
+    assert not page.is_visible("#time_vs_bandwidth")  # it looks like the chart
+    page.click("#static summary")
     for kind in ("svg", "pdf"):
         assert download("#time_vs_bandwidth", kind) == (folder / "figures" / f"time_vs_bandwidth.{kind}").read_bytes()
     for figure in ("#race", "#time_vs_bandwidth"):
@@ -232,6 +234,11 @@ def check_layout(page):
         assert page.evaluate("findLayoutFaults()") == [], width
         assert page.locator("#race .nsewdrag").evaluate("plot => plot.getBoundingClientRect().bottom + scrollY") < 750
     assert page.locator(".wide, pre").evaluate_all("all => all.every(box => box.scrollWidth <= box.clientWidth + 1)")
+
+
+def read_conclusion(page):
+    """Return the words of the conclusion, with its folded details."""
+    return " ".join(page.locator("#conclusion :is(p, dt, dd)").all_text_contents()).split()
 
 
 def test_curves_are_those_of_the_figures_and_every_network_is_there(write_run, tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ def read_ranges(lines):
 
 def read_text(text):
     target = float(re.search(r"Fastest to validation loss ([\d.]+),", text)[1])
-    return target, *read_ranges(re.findall(r"^  (\S+ \S+ to \S+ \S+) +(.+?)(?: \(up to .*)?$", text, re.MULTILINE))
+    return target, *read_ranges(re.findall(r"^  (\S+ \S+ to \S+ \S+) +(.+?)(?:  .*)?$", text, re.MULTILINE))
 
 
 def read_page(page):

@@ -10,9 +10,9 @@ import simdist
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Alternative, compare
 from simdist.results.compare.one_site import OneSiteTimes
-from simdist.results.compare.winners import describe_alternatives, list_winners, winners_hold
+from simdist.results.compare.winners import list_winners, winners_hold
 from simdist.results.io.run_reader import find_runs
-from simdist.results.reporting.headline import state_conclusion
+from simdist.results.reporting.headline import build_conclusion, state_conclusion
 from simdist.results.reporting.html_report import build_report_data
 from simdist.runs.retime import event_step_times, run_simulator
 from simdist.runs.retime.run_simulator import RunSimulator
@@ -136,7 +136,7 @@ def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
         (0.02, "The winners hold with X."),
         (0.0175, "The winners hold with X; crossovers move by up to 1.3×."),
         (0.04, "The winners hold with X, but with X a crossover moves by 3×."),
-        (0.005, "The winners change with X (only Dion)."),
+        (0.005, "The winners change with X, to Dion."),
     ],
 )
 def test_one_line_says_whether_the_winners_hold(write_run, tmp_path, flop_seconds, sentence):
@@ -146,8 +146,26 @@ def test_one_line_says_whether_the_winners_hold(write_run, tmp_path, flop_second
         write_run(f"{folder}/b", optimizer="dion", sent=1e5, flop_seconds=seconds, retimed=RATES)
     alternative = Alternative("with X", {}, compare([tmp_path / "varied"]))
     comparison = replace(compare([tmp_path / "stated"]), alternatives=[alternative])
-    assert describe_alternatives(comparison) == sentence
+    assert build_conclusion(comparison).caveats == [sentence]
     assert build_report_data(comparison)["alternatives"][0]["winners_hold"] == ("hold" in sentence)
+
+
+def test_a_conclusion_has_three_caveats_and_json_has_the_rest(write_run, tmp_path):
+    for folder, seconds in (("stated", 0.02), ("varied", 0.005)):
+        write_run(f"{folder}/a", retimed=RATES)
+        write_run(f"{folder}/b", optimizer="dion", sent=1e5, flop_seconds=seconds, retimed=RATES)
+        write_run(f"{folder}/c", optimizer="muon", floor=1.2, retimed=RATES)
+    stated = replace(compare([tmp_path / "stated"]), alone={"AdamW": OneSiteTimes(4, 0.03 * np.arange(1, 201))})
+    alternatives = [Alternative(name, {}, compare([tmp_path / "varied"])) for name in ("with X", "with Y")]
+    comparison = replace(stated, alternatives=[*alternatives, Alternative("with Z", {}, stated)])
+    missed, changed, one_site = build_conclusion(comparison).caveats
+    assert missed.startswith("Muon")
+    assert "with X and with Y" in changed
+    brief = state_conclusion(comparison, with_details=False)
+    assert brief.endswith(one_site)
+    assert "(" not in brief
+    rest = build_report_data(comparison)["conclusion"].removeprefix(brief)
+    assert all(words in rest for words in ("hold with Z", "with X, to Dion", "with Y, to Dion", "fewer bytes"))
 
 
 @pytest.mark.parametrize(("alone", "winner"), [(0.027, "AdamW, one site alone"), (0.029, "Dion")])

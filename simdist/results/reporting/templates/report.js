@@ -94,6 +94,9 @@ function showTargets(targets, target, bandwidth, getAlternative) {
   const figure = make("figure", { id: "race" }, make("figcaption", {}, title, speedup)), chart = addChart(figure, "time_vs_bandwidth");
   chart.after(make("figcaption", {}, "Shading shows what is fastest, and the blue band the selected bandwidth. Bars, if any, are 95% confidence intervals, and a pale line is a whole run that ends just short of the target."));
   find("figures").prepend(...document.querySelectorAll("#top .overview > figure"));
+  // The chart shows the same lines as this figure.
+  find("static").append(...document.querySelectorAll("figure#time_vs_bandwidth"));
+  find("static").hidden = !find("static").querySelector("figure");
   find("headline").before(figure);
   follow(draw);
   addEventListener("resize", draw);  // which labels fit depends on the width
