@@ -206,7 +206,6 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.network.variation": "simdist.network.bandwidth_variation",
     "simdist.network.wan": "simdist.network.builtin_topologies.wan",
     "simdist.optim.averaging_check": "simdist.optim.step_checks",
-    "simdist.optim.gradients": "simdist.optim.optimizer",
     "simdist.optimizers.adaptive_rank": "simdist.optimizers.low_rank.adaptive_rank",
     "simdist.optimizers.booking": "simdist.optimizers.cost_accounting",
     "simdist.optimizers.by_parameter": "simdist.optimizers.param_groups",

@@ -18,7 +18,7 @@ from simdist.aggregation import Aggregation
 from simdist.errors import InputError
 from simdist.optim.checkpoint_loading import Groups
 from simdist.optim.group_settings import get_default_rates, select_rule
-from simdist.optim.optimizer import RuleOptimizerBase
+from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.param_stack import find_split_dims, to_local
 from simdist.optim.param_state import ONE_FILE_HINT, distribute_rows, to_own_rows
 from simdist.optim.rank_state import Entries, Origin

@@ -20,7 +20,8 @@ from simdist.files.import_trust import block_bundled_imports
 from simdist.optim.gradient_norms import Clipping
 from simdist.optim.group_settings import ParamGroup
 from simdist.optim.local_updates import LocalUpdateOptimizer, OuterLoop
-from simdist.optim.optimizer import RuleOptimizer, RuleOptimizerBase
+from simdist.optim.optimizer import RuleOptimizer
+from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.process_groups import Replicas
 from simdist.optim.uncarried_settings import list_uncarried_settings
 from simdist.optimizers.learning_rate import LearningRate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 from typing import Any
 
-from simdist.optim.optimizer import RuleOptimizerBase
+from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.rank_state import Origin
 from simdist.results.config_diff import flatten_config
 from simdist.scenario import Scenario

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 import simdist
 from simdist.optim import build_optimizer
-from simdist.optim.optimizer import RuleOptimizerBase
+from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.workloads.data.split import TensorBatches
 from tests.pages.blocks import blocks_of
 
