@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from functools import partial
+from math import prod
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor
 
 from simdist.engines.payload_encoding import COLLECTIVE_NAMES
 from simdist.errors import ProgramError
+from simdist.program.interception import intercept
 from simdist.program.requests import (
     AllGather,
     AllToAll,
@@ -44,21 +46,17 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
 class ProgramRun(Generic[T]):
     """Runs the coroutine ``program``, executing the collectives that it awaits on the process groups in ``groups``.
 
-    Low-rank factors, as in Dion, are sent and summed in ``factor_dtype``, or in their own dtype if it is None. With
-    ``fuses``, concurrent all-gathers, or all-reduces, on a process group are merged into one to save latency. The
+    Low-rank factors, as in Dion, are sent and summed in ``factor_dtype``, or in their own dtype if it is None.
+    Concurrent collectives of one kind on a process group are merged into one, as the simulated clock assumes. The
     attribute ``exchanges`` counts the rounds of concurrent collectives issued so far between data-parallel replicas.
     """
 
     def __init__(
-        self,
-        program: Coroutine[Any, Any, T],
-        groups: AxisGroups,
-        factor_dtype: torch.dtype | None = None,
-        fuses: bool = False,
+        self, program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None
     ) -> None:
         self.exchanges = 0
         self._program = program
-        self._start_wave = partial(_start_wave, groups=groups, factor_dtype=factor_dtype, fuses=fuses)
+        self._start_wave = partial(_start_wave, groups=groups, factor_dtype=factor_dtype)
         self._wait: Callable[[], tuple[Tensor | None, ...] | None] | None = lambda: None
         self._result: T | None = None
 
@@ -100,8 +98,17 @@ def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtyp
     return ProgramRun(program, groups, factor_dtype).finish()
 
 
+async def skip_compute(program: Coroutine[Any, Any, T]) -> T:
+    """Run ``program`` without pausing at its compute requests, where it would hold its temporaries while others run."""
+
+    async def answer() -> None:
+        return None
+
+    return await intercept(program, lambda request: answer() if isinstance(request, Compute) else None, lambda x: x)
+
+
 def _start_wave(
-    wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
+    wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None
 ) -> Callable[[], tuple[Tensor | None, ...]]:
     """Start the collectives in ``wave`` concurrently, and return a function that waits for their results, in order."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
@@ -109,7 +116,7 @@ def _start_wave(
         if not isinstance(request, Compute):  # compute requests only matter to the simulated clock
             message = _make_message(request, groups, factor_dtype)
             groups.sent.append((message.request.axis.name, message.sent_bytes))
-            batches[message.fusion_key if fuses and message.fusion_key else index][index] = message
+            batches[message.fusion_key][index] = message
     pending = [_start_batch([*batch.values()], groups) for batch in batches.values()]
 
     def wait_for_all() -> tuple[Tensor | None, ...]:
@@ -123,7 +130,7 @@ def _start_wave(
 
 
 class _Message(NamedTuple):
-    """A collective that an optimizer has asked for, with its input tensor in the dtype in which it is sent."""
+    """A collective that an optimizer has asked for, and its input as it is sent: ``[ranks, ...]`` if it is sliced."""
 
     request: Collective
     sent: Tensor
@@ -137,11 +144,17 @@ class _Message(NamedTuple):
         )
 
     @property
-    def fusion_key(self) -> Hashable | None:
-        """A key that is equal for collectives that can be merged into a single call; None if this one cannot be."""
-        if self.is_gathered and not self.owners:
-            return self.request.axis.name, self.sent.device
-        return (self.request.axis.name, self.sent.device, self.sent.dtype) if isinstance(self.request, Reduce) else None
+    def fused_dtype(self) -> torch.dtype:
+        """The dtype in a merged call. Tensors that are not summed travel as bytes, so that their dtypes may differ."""
+        is_summed = isinstance(self.request, Reduce | ReduceScatter) and not self.is_gathered
+        return self.sent.dtype if is_summed else torch.uint8
+
+    @property
+    def fusion_key(self) -> Hashable:
+        """A key that is equal for collectives that can be merged into a single call."""
+        kind = AllGather if self.is_gathered else type(self.request)
+        root = self.request.root if isinstance(self.request, Broadcast) else None
+        return kind, self.request.axis.name, root, self.owners, self.sent.device, self.fused_dtype
 
     @property
     def sent_bytes(self) -> float:
@@ -179,6 +192,9 @@ def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtyp
     if request.axis.name not in groups:
         raise ProgramError(f"got a collective over {request.axis.name!r}; expected one over {' or '.join(groups)}")
     x = request.tensor
+    if isinstance(request, ReduceScatter | AllToAll):
+        dim = request.dim if isinstance(request, ReduceScatter) else request.split_dim
+        x = x.unflatten(dim, (request.axis.size, x.shape[dim] // request.axis.size)).movedim(dim - 1, 0)
     is_factor = (request.label.purpose, request.label.wire) == ("optimizer", "factors") and x.is_floating_point()
     return _Message(request, x.to(factor_dtype) if factor_dtype is not None and is_factor else x)
 
@@ -186,23 +202,23 @@ def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtyp
 def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], list[Tensor]]:
     """Send ``messages`` in one async collective. Return a function that waits and returns one output per message."""
     first = messages[0]
-    parts = [message.sent for message in messages]
+    ranks = (first.request.axis.size,) if isinstance(first.request, ReduceScatter | AllToAll) else ()
+    lengths = [x.nbytes // first.fused_dtype.itemsize // prod(ranks) for _, x in messages]
     payload = first.sent
-    if len(parts) > 1:
-        # Gathered tensors travel as bytes, so that their dtypes may differ.
-        parts = [x.contiguous().view(-1).view(torch.uint8 if first.is_gathered else x.dtype) for x in parts]
-        payload = torch.cat(parts)
+    if len(messages) > 1:
+        parts = (x.contiguous().as_strided([x.numel()], [1]).view(first.fused_dtype) for _, x in messages)
+        payload = torch.cat([x.view(*ranks, length) for x, length in zip(parts, lengths, strict=True)], -1)
     works, received = _start_collective(first._replace(sent=payload), groups[first.request.axis.name])
 
     def wait() -> list[Tensor]:
         for work in works:
             work.wait()
-        if len(parts) == 1:
+        if len(messages) == 1:
             return [received]
         # Copy the parts, so that each is aligned for its dtype and has its own storage.
-        outputs = [x.clone(memory_format=torch.contiguous_format) for x in received.split([*map(len, parts)], -1)]
+        outputs = [x.clone(memory_format=torch.contiguous_format) for x in received.split(lengths, -1)]
         return [
-            x.view(-1).view(sent.dtype).view((*received.shape[:-1], *sent.shape))
+            x.view(-1).view(sent.dtype).view((*received.shape[:-1], *sent.shape[len(ranks) :]))
             for x, (_, sent) in zip(outputs, messages, strict=True)
         ]
 
@@ -220,9 +236,6 @@ def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[list
         if isinstance(request, Reduce):
             return [dist.all_reduce(out, **options)], out
         return [dist.broadcast(out, dist.get_global_rank(group, request.root), **options)], out
-    if isinstance(request, ReduceScatter | AllToAll):
-        dim = request.dim if isinstance(request, ReduceScatter) else request.split_dim
-        x = x.unflatten(dim, (size, x.shape[dim] // size)).movedim(dim - 1, 0)
     if message.owners:
         return _start_with_owners(request, x, message.owners, group)
     x = x.contiguous()

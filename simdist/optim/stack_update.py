@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from simdist.optim.collectives import skip_compute
 from simdist.optim.param_stack import ParamStack, UpdateSettings
 from simdist.optimizers.base import PendingStep
 from simdist.optimizers.cost_accounting import apply_update
@@ -73,7 +74,7 @@ class StackUpdate:
         else:
             before = stack.stack_params(), stack.state
             grad = a.joined({name: self._read_gradient(grads, param) for name, param in stack.params.items()})
-            self._result = await apply_update(a, before[0], grad, before[1], self._settings.lr, worker)
+            self._result = await skip_compute(apply_update(a, before[0], grad, before[1], self._settings.lr, worker))
             if not all(self._used.values()):
                 flags = {name: torch.tensor(flag, device=grad.device) for name, flag in self._used.items()}
                 self._result = restore_unused_params(a, flags, before, self._result)

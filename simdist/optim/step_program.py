@@ -75,7 +75,7 @@ class StepProgram(NamedTuple):
 
         own = [update.compute(grads) for update in self.updates if update.stack.syncs_replicas]
         program = together_in_exchanges(average_and_update(), *own)
-        return ProgramRun(self._encode(program), groups, self.factor_dtype, fuses=True)
+        return ProgramRun(self._encode(program), groups, self.factor_dtype)
 
     def _encode(self, program: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return program if self.encoding is None else self.encoding.apply_codecs(program)
