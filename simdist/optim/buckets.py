@@ -17,6 +17,9 @@ from simdist.parallelism.update_batches import are_divisible, find_smallest_batc
 
 #: Roles in FSDP's root unit, whose gradients are reduced last. The gradient of a tied head is also complete only then.
 _LAST_ROLES = ("embedding", "head")
+#: An update on copies takes a stack in this many chunks, if a shard of the stack has at least this many elements.
+_CHUNKS = 8
+_MIN_CHUNKED_ELEMENTS = 2**20
 
 
 def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: int) -> dict[Tensor, int]:
@@ -32,6 +35,16 @@ def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: in
         later[group] -= 1
         buckets[param] = count - 1 if roles[group] in _LAST_ROLES else later[group] * count // sizes[group]
     return buckets
+
+
+def assign_chunks(stack: ParamStack) -> dict[Tensor, int]:
+    """Return each parameter's chunk. Updating chunks in turn saves memory, unless they wait for messages together."""
+    a = stack.assignment
+    params = [*stack.params.values()]
+    is_silent = a.rule.elementwise or a.stack.mesh.workers == 1
+    is_large = len(params) * params[0].numel() >= _MIN_CHUNKED_ELEMENTS * a.stack.mesh.shards
+    count = _CHUNKS if is_silent and is_large and not a.rule.steps_in_place(stack.state, params[0].dtype) else 1
+    return {param: index * count // len(params) for index, param in enumerate(params)}
 
 
 def split_by_bucket(

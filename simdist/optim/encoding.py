@@ -70,12 +70,13 @@ class Encoding:
 
     The attribute ``purpose`` is a label for the compressor's collectives. Stochastic codecs are seeded by that label,
     ``seed`` and the step number. ``interval`` is the number of training steps per optimizer step: more than one for an
-    outer optimizer, as in DiLoCo.
+    outer optimizer, as in DiLoCo. Its first round begins after ``first_step``.
     """
 
     #: Class-level defaults, for pickles from earlier releases that lack these attributes.
     purpose = "grad_reduce"
     interval = 1
+    first_step = 0
 
     def __init__(self, wire: Any, compression: Any, groups: ProcessGroups, seed: int) -> None:
         if isinstance(wire, Settings):
@@ -124,7 +125,7 @@ class Encoding:
     def begin_step(self, state: State) -> Encoding:
         """Return a copy of this compression handler with the next step's number, bound to the optimizer's ``state``."""
         following = copy(self)
-        following.step = read_step(state) + self.interval
+        following.step = (read_step(state) or self.first_step) + self.interval
         following._entries = state
         following._results = {}
         return following
@@ -198,7 +199,9 @@ class Encoding:
             return template
         dtypes = {x.dtype for x in iter_tensors(template)}  # the model may have been cast since the last step
         plain = tree_map_only(Tensor, lambda x: x if x.dtype in dtypes else x.to(param.dtype), plain)
-        return _restore(template, plain, method, link)
+        # Replacing the template frees the initial state's tensors.
+        state = self._templates[link.name, param.dtype, param.device] = _restore(template, plain, method, link)
+        return state
 
     def _iter_compressed(self, targets: Sequence[Target]) -> Iterator[tuple[Tensor, Aggregation, ReductionContext]]:
         if self._method is None or self._groups.replicas.size == 1:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optim.buckets import assign_buckets, split_by_bucket
+from simdist.optim.buckets import assign_buckets, assign_chunks, split_by_bucket
 from simdist.optim.encoding import Encoding, Target
 from simdist.optim.group_settings import have_same_layout, select_rule
 from simdist.optim.param_stack import ParamInfo, ParamStack
@@ -208,6 +208,7 @@ class StackCache:
         buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for whole in wholes:
             parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)
+            parts = split_by_bucket(whole, parts, assign_chunks(whole))
             for part in parts:
                 for stack in self._make_stacks(layout, whole.group, whole.shard_axis, part) if parts[1:] else [whole]:
                     stack.bucket = max(buckets[param] for param in part.values())
