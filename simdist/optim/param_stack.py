@@ -37,6 +37,13 @@ def to_local(x: Tensor) -> Tensor:
     return x.to_local() if isinstance(x, DTensor) else x
 
 
+def wrap_shard(x: Tensor, like: Any) -> Tensor:
+    """Return the local tensor ``x`` with the sharding of ``like``, without a copy; the inverse of :func:`to_local`."""
+    if isinstance(like, DTensor):
+        return DTensor.from_local(x, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+    return x
+
+
 def find_split_dims(x: DTensor) -> list[int]:
     """Return the dimensions of the mesh whose ranks hold different parts of ``x``."""
     return [dim for dim, one in enumerate(x.placements) if not one.is_replicate() and x.device_mesh.size(dim) > 1]

@@ -7,22 +7,25 @@ existing string, ``param_groups[-1]["role"]``. A separate key would make older c
 
 from __future__ import annotations
 
+import pickle
 import re
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
-from simdist.optim.param_stack import ParamStack, to_local
+from simdist.optim.param_stack import ParamStack, to_local, wrap_shard
 from simdist.program.state_serialization import iter_tensors
 
 Entries: TypeAlias = dict[Tensor, dict[str, Any]]
 
 _ORIGIN = re.compile(r"@replicas(\d+)@shards(\d+)(?:@rank(\d+))?$")
+#: What a rank receives in one collective is at most this many bytes, and this share of one rank's state.
+_MAX_GATHERED_BYTES = 2**28
+_MAX_GATHERED_SHARE = 0.25
 
 
 class Origin(NamedTuple):
@@ -79,19 +82,31 @@ def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: b
         return entries
     # Copy the tensors, because pickling a view would send its whole stack.
     sent = tree_map_only(Tensor, lambda x: to_local(x).to("cpu", copy=True), own)
-    received: list[Any] = [[] for _ in range(group.size())]
-    if to_all:
-        dist.all_gather_object(received, sent, group)
-    else:
-        dist.gather_object(sent, None if group.rank() else received, dist.get_global_rank(group, 0), group)
     result = {param: dict(entry) for param, entry in entries.items()}
-    for others in received:
+    for others in _gather_in_pieces(sent, group, to_all):
         for entry, mine, theirs in zip(result.values(), own, others, strict=False):
             for like, (key, x) in zip(mine.values(), theirs.items(), strict=False):
-                if isinstance(like, DTensor):
-                    x = DTensor.from_local(x, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
-                entry.setdefault(key, x)
+                entry.setdefault(key, wrap_shard(x, like))
     return result
+
+
+def _gather_in_pieces(value: Any, group: dist.ProcessGroup, to_all: bool) -> Iterator[Any]:
+    """Yield every rank's ``value`` on the receiving ranks. NCCL puts the buffers on the GPU, so they must be small."""
+    data = pickle.dumps(value)
+    sizes = [0] * group.size()
+    dist.all_gather_object(sizes, len(data), group)
+    length = int(min(_MAX_GATHERED_BYTES, _MAX_GATHERED_SHARE * max(sizes))) // group.size() + 1
+    received = [bytearray() for _ in sizes if to_all or not group.rank()]
+    for start in range(0, max(sizes), length):
+        pieces = [b""] * len(received)
+        if to_all:
+            dist.all_gather_object(pieces, data[start : start + length], group)
+        else:
+            dist.gather_object(data[start : start + length], pieces or None, dist.get_global_rank(group, 0), group)
+        for whole, piece in zip(received, pieces, strict=True):
+            whole.extend(piece)
+    while received:
+        yield pickle.loads(received.pop(0))
 
 
 class ExportedTensors:
