@@ -40,6 +40,8 @@ class _Reduction:
     replicas: dist.ProcessGroup
     hybrid: HSDPMeshInfo | None = None
     is_suspended: bool = False
+    #: DDP's own ``broadcast_buffers``, while local steps override it.
+    broadcast_buffers: bool | None = None
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
         # A copy of DDP keeps the states of its hooks, but not the hooks, and a process group cannot be pickled.
@@ -59,10 +61,11 @@ def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
     _watch_optimizer_steps()
 
 
-def suspend_reduction(wrapper: Wrapper) -> bool:
+def suspend_reduction(wrapper: Wrapper, is_local: bool = False) -> bool:
     """Stop DDP or FSDP2 from averaging gradients over replicas, and return whether it was averaging until now.
 
     ``wrapper`` is a DDP module or an ``FSDPParamGroup``. Raises RuntimeError if DDP already has a communication hook.
+    With ``is_local``, DDP also stops sending buffers and the flags of unused parameters.
     """
     if wrapper not in _REDUCTIONS and isinstance(wrapper, DistributedDataParallel):
         # Unlike no_sync, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
@@ -75,7 +78,20 @@ def suspend_reduction(wrapper: Wrapper) -> bool:
     has_averaged = not _REDUCTIONS[wrapper].is_suspended
     if has_averaged:
         _set_suspended(wrapper, True)
+    if isinstance(wrapper, DistributedDataParallel):
+        _set_local(wrapper, is_local)
     return has_averaged
+
+
+def _set_local(ddp: DistributedDataParallel, is_local: bool) -> None:
+    reduction = _REDUCTIONS[ddp]
+    if reduction.broadcast_buffers is not None:
+        ddp.broadcast_buffers = reduction.broadcast_buffers
+        ddp.require_backward_grad_sync = True
+    reduction.broadcast_buffers = ddp.broadcast_buffers if is_local else None
+    if is_local:
+        ddp.broadcast_buffers = False
+        ddp.require_backward_grad_sync = ddp.static_graph  # a static graph fails under no_sync
 
 
 # DDP compares the annotations with classes, so they must not be strings.
@@ -87,6 +103,7 @@ def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
     reduction = _REDUCTIONS[wrapper]
     reduction.is_suspended = is_suspended
     if (hybrid := reduction.hybrid) is None:
+        _set_local(wrapper, False)
         return
     # FSDP2 has no public API to skip only the all-reduce: set_requires_all_reduce(False) also withholds the gradients,
     # and a hook from set_all_reduce_hook runs after the all-reduce.

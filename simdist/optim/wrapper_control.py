@@ -69,7 +69,7 @@ class WrapperControl:
     def take_over(self) -> bool:
         """Turn off the gradient all-reduce of every DDP or HSDP wrapper found; return whether any all-reduce was on."""
         wrappers = [one for one in (self._groups.ddp, *self._adopted, *self._hybrid) if one is not None]
-        has_averaged = [suspend_reduction(wrapper) for wrapper in wrappers]
+        has_averaged = [suspend_reduction(wrapper, self._groups.is_local) for wrapper in wrappers]
         return any([self._adopt(list_new_wrappers()), *has_averaged])
 
     def inspect(self, module: nn.Module) -> bool:
@@ -93,7 +93,7 @@ class WrapperControl:
                 # If the all-reduce cannot be suspended, check_gradients_differ warns about the averaged gradients.
                 with suppress(InputError, RuntimeError):
                     require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
-                    has_averaged |= suspend_reduction(ddp)
+                    has_averaged |= suspend_reduction(ddp, self._groups.is_local)
                     self._adopted.add(ddp)
                     self._groups.ddp = ddp
         return has_averaged
