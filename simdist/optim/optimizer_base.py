@@ -57,6 +57,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     _exported: ExportedTensors | None = None
     _has_compared_gradients = False
     _steps = 0
+    #: The value of ``_steps`` at the scheduler's last step.
+    _scheduled_steps = 0
     _clipping: Clipping | None = None
     _sent_bytes: Mapping[str, int] = {}
     #: Whether each replica steps on its own, and whether the parameters belong to a model that DDP may wrap.
@@ -208,8 +210,21 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """Update the parameters that have a gradient, and return the result of ``closure``. All ranks must call it."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        self._take_step()
+        with ExitStack() as contexts:
+            for device in {param.device.type for param in self._builder.names}:
+                if torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device):
+                    contexts.enter_context(torch.autocast(device, enabled=False))
+            self._take_step()
         return loss
+
+    @contextmanager
+    def average_replicas(self) -> Iterator[None]:
+        """Return a context in which to evaluate or save the model that a scenario scores. All ranks must enter it.
+
+        With local steps, the model holds the mean of the replicas' weights and buffers there, which costs an all-reduce
+        within a round. Each replica then continues from its own. Without local steps, nothing changes.
+        """
+        yield
 
     def _take_step(self) -> None:
         if self._overlap is not None:
@@ -405,7 +420,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """
         with _allow_version_counters():
             self._refresh(collective=True)
-            entries = self._export_entries([{}] * len(self._cache.stacks))
+            entries = self._drop_shared(self._export_entries([{}] * len(self._cache.stacks)))
             groups = {axis: group for axis, group in self._process_groups.by_axis.items() if axis != "workers"}
             for axis, group in groups.items():
                 entries = gather_entries(entries, group, over_shards=axis != "replicas", to_all=False)
@@ -413,6 +428,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
                 if axis == "replicas" and group.rank():
                     return
         self._consolidated = {param: select_rank_keys(entry) for param, entry in entries.items()}
+
+    def _drop_shared(self, entries: Entries) -> Entries:
+        """Return ``entries`` without the keys that name this replica, but currently have equal values on all."""
+        return entries
 
     def merged_state_dict(self) -> dict[str, Any]:
         """Return a ``state_dict()`` in which per-replica buffers, as for error feedback, are averaged over replicas.

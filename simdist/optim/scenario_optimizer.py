@@ -23,6 +23,7 @@ from simdist.optim.local_updates import LocalUpdateOptimizer, OuterLoop
 from simdist.optim.optimizer import RuleOptimizer
 from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.process_groups import Replicas
+from simdist.optim.scheduler import UpdateScheduler
 from simdist.optim.uncarried_settings import list_uncarried_settings
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism import Compressions
@@ -30,6 +31,7 @@ from simdist.parallelism.job import Job
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.schedules.every_step import EveryStep
+from simdist.schedules.local.local_sgd import LocalSGD
 from simdist.schedules.local.outer_loop import OuterLoopSchedule
 
 if TYPE_CHECKING:
@@ -51,7 +53,7 @@ def build_optimizer(
     They reproduce the scenario's optimizer, learning rate schedule, weight decay, clipping, codecs, compression and
     overlap. With a training method such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer
     step after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer
-    has the methods of :class:`OrthDion`.
+    has the methods of :class:`OrthDion`. Evaluate and save the model within ``optimizer.average_replicas()``.
 
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
@@ -74,12 +76,14 @@ def build_optimizer(
 
     Warns:
         UserWarning: Once, naming each setting that affects the scenario's updates or bytes and is not carried over.
+            Later, if the job outlasts the decay of its learning rate.
     """
     if not isinstance(model, nn.Module):
         raise InputError(f"model: got a value of type {type(model).__name__}; expected a torch.nn.Module")
     if not isinstance(scenario, Scenario):
         with block_bundled_imports(Path(scenario), trusted=trust):
             scenario = load_scenario(os.fspath(scenario))
+    original = scenario
     scenario = override(scenario, settings or {})
     job = _describe_job(scenario)
     options = {
@@ -90,13 +94,18 @@ def build_optimizer(
     }
     optimizer = _create_optimizer(scenario, job, model, options)
     if scenario.clip_grad_norm is not None:
-        optimizer._clipping = Clipping(scenario.clip_grad_norm, scenario.clip_grad_scope == "replica")
+        is_per_replica = scenario.clip_grad_scope == "replica" or optimizer._is_local
+        optimizer._clipping = Clipping(scenario.clip_grad_norm, is_per_replica)
     if scenario.weight_decay_groups:
         _divide_by_weight_decay(optimizer, job)
-    if notes := list_uncarried_settings(scenario, optimizer):
+    notes = list_uncarried_settings(scenario, optimizer)
+    milestones = original.lr_schedule.milestones
+    if milestones and scenario.steps != original.steps and scenario.lr_schedule.milestones == milestones:
+        notes.append(f"lr_schedule.milestones={[*milestones]}: they do not move with steps, so override them too")
+    if notes:
         warnings.warn("\n  ".join(["these settings of the scenario are not carried over:", *notes]), stacklevel=2)
     batch_size = scenario.schedule.count_batch_workers(job) * job.accumulate * job.micro_batch
-    return optimizer, LambdaLR(optimizer, partial(_compute_rate, job.lr_schedule, job.steps, batch_size))
+    return optimizer, UpdateScheduler(optimizer, partial(_compute_rate, job.lr_schedule, job.steps, batch_size))
 
 
 def _describe_job(scenario: Scenario) -> Job:
@@ -135,14 +144,19 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
         overlaps = scenario.overlap.overlaps_updates and scenario.clip_grad_norm is None
         options["buckets"] = getattr(scenario.overlap, "buckets", None) if overlaps else None
         return RuleOptimizer(model, job.rule, wire=between_replicas, compression=job.compressions.replicas, **options)
-    if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program is not OuterLoopSchedule.program:
+    known_programs = (OuterLoopSchedule.program, LocalSGD.program)
+    if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program not in known_programs:
         raise InputError(
             f"schedule: got {schedule.name!r}, which a training script cannot run; expected every_step, or an outer "
             "optimizer on the whole model: diloco, muloco, sparseloco or local_sgd"
         )
     outer = schedule.averages("replicas", job)
     scale = partial(schedule.compute_matrix_scale, job)
-    loop = OuterLoop(schedule.every, outer.rule, between_replicas, outer.compressions.replicas, scale)
+    warmup = schedule.cycle - schedule.every
+    compression = outer.compressions.replicas
+    loop = OuterLoop(schedule.every, outer.rule, between_replicas, compression, scale, warmup, job.steps)
+    if warmup and "grads" in codecs and scenario.mesh.replicas > 1:
+        wire["grads"] = codecs["grads"]
     return LocalUpdateOptimizer(model, schedule.averages("shards", job).rule, loop, wire=wire, **options)
 
 
@@ -165,4 +179,11 @@ def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -
 
     ``steps`` is the schedule's length. Some schedules scale with ``batch_size``, the number of examples per step.
     """
-    return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)
+    factor = rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)
+    if step == steps + 1 and rates.shape != "constant":
+        warnings.warn(
+            f"steps: the job has outlasted its {steps} steps, so the learning rate stays at {factor:g} times its peak; "
+            "pass the job's length to build_optimizer, as in {'steps': 10_000}",
+            stacklevel=1,
+        )
+    return factor

@@ -68,10 +68,11 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
         found.append(
             ("lr_schedule.scaling", scenario.lr_schedule.scaling, "it follows the scenario's batch, not the job's")
         )
-    if scenario.clip_grad_norm is not None and scenario.overlap.overlaps_updates and not scenario.schedule.differs:
-        found.append(("overlap.policy", scenario.overlap.policy, "with clipping, all messages are sent in step()"))
-    if scenario.schedule.differs and scenario.steps % scenario.schedule.cycle:
-        found.append(("steps", scenario.steps, "they end within a round, where the job does not average the replicas"))
+    overlap = scenario.overlap
+    sends_in_step = scenario.mesh.replicas > 1 and not optimizer._is_local and optimizer._cache.buckets is None
+    if sends_in_step and overlap != Scenario.model_fields["overlap"].get_default(call_default_factory=True):
+        cause = "with clipping" if overlap.overlaps_updates else "unless it is dataflow"
+        found.append(("overlap.policy", overlap.policy, f"{cause}, replicas send all their messages in step()"))
     for pattern, decay in scenario.weight_decay_groups.items():
         if not any(fnmatchcase(name, pattern) for name in names.values()):
             found.append((f"weight_decay_groups[{pattern!r}]", decay, "it matches none of the model's parameters"))

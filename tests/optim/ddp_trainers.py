@@ -2,7 +2,6 @@
 
 from functools import partial
 
-import lightning
 import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin, ParallelismConfig
@@ -67,7 +66,7 @@ def train_in_trainer(folder, resumes, method="recipe", shards=1):
 
 def train_in_accelerate(folder, resumes):
     accelerator = Accelerator(cpu=True)
-    model, optimizer, scheduler = load_snippet("prepare", "recipe")(accelerator, make_llama())
+    model, optimizer, scheduler = load_snippet("prepare", "recipe")(accelerator, make_llama(), STEPS)
     if resumes:
         accelerator.load_state(folder)
     losses = []
@@ -80,14 +79,14 @@ def train_in_accelerate(folder, resumes):
         scheduler.step()
         optimizer.zero_grad()
         if step == SAVED_STEP:
-            accelerator.save_state(folder)
+            load_snippet("save", "recipe")(accelerator, optimizer, folder)
     return losses
 
 
-def train_in_lightning(folder, resumes):
+def train_in_lightning(folder, resumes, method="recipe"):
     losses = []
 
-    class LanguageModel(load_snippet("OrthDionModule", "recipe")):
+    class LanguageModel(load_snippet("OrthDionModule", method)):
         def __init__(self):
             super().__init__()
             # The parameters keep their names, which key the random streams.
@@ -101,7 +100,11 @@ def train_in_lightning(folder, resumes):
             losses.append(loss.item())
             return loss
 
-    trainer = lightning.Trainer(
+        def validation_step(self, batch):
+            first, second = self.all_gather(self.lm_head.weight[0, 0])
+            assert first == second
+
+    trainer = load_snippet("AveragingTrainer", method)(
         accelerator="cpu",
         devices=dist.get_world_size(),
         strategy="ddp",
@@ -111,7 +114,7 @@ def train_in_lightning(folder, resumes):
         enable_progress_bar=False,
     )
     epoch = DataLoader(range(SAVED_STEP * dist.get_world_size()))
-    trainer.fit(LanguageModel(), epoch, ckpt_path=folder / f"step={SAVED_STEP}.ckpt" if resumes else None)
+    trainer.fit(LanguageModel(), epoch, epoch, ckpt_path=folder / f"step={SAVED_STEP}.ckpt" if resumes else None)
     return losses
 
 
@@ -120,6 +123,7 @@ TRAINERS = {
     "accelerate": train_in_accelerate,
     "lightning": train_in_lightning,
     "transformers with muloco": partial(train_in_trainer, method="muloco"),
+    "lightning with muloco": partial(train_in_lightning, method="muloco"),
     "transformers under HSDP": partial(train_in_trainer, shards=2),
     "transformers with muloco under HSDP": partial(train_in_trainer, method="muloco", shards=2),
 }

@@ -92,7 +92,7 @@ class Job:
 
 
 def resume(route, saved, job, folder):
-    """Continue ``saved`` in ``job``. Except with a file per rank, all replicas load the first one's model."""
+    """Continue ``saved`` in ``job``. All replicas load the same model."""
     if route == "file per rank":
         job.model.load_state_dict(save_and_load(saved.model.state_dict()))
         job.optimizer.load_state_dict(save_and_load(saved.optimizer.state_dict()))
@@ -128,7 +128,11 @@ def main(folder, runs):
             saved.train(1, SAVED_STEP)
             for route in ROUTES:
                 checkpoint = folder / f"{name}-{shards}"
-                found[name, shards][route] = resume(route, saved, Job(name, shards, mesh), checkpoint)
+                with saved.optimizer.average_replicas():
+                    found[name, shards][route] = resume(route, saved, Job(name, shards, mesh), checkpoint)
+            with saved.optimizer.average_replicas(), torch.no_grad():
+                saved.model(draw_batch(0, 1)[0])  # FSDP2 then keeps the mean gathered
+            found[name, shards]["continued"] = saved.train(SAVED_STEP + 1, STEPS)
     saved = Job("muloco", 1, mesh)
     saved.train(1, SAVED_STEP)
     state = [saved.optimizer.state_dict()]

@@ -1,6 +1,7 @@
 """``build_optimizer`` makes a scenario's updates and sends its bytes, or names the settings that it leaves out."""
 
 import copy
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -8,7 +9,7 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.optim import build_optimizer, scenario_optimizer
+from simdist.optim import buckets, build_optimizer, scenario_optimizer
 from simdist.optim.uncarried_settings import UNCARRIED
 from simdist.scenario.loading import override
 from tests.optim import scenario_checks
@@ -50,7 +51,7 @@ def test_ranks_make_the_updates_and_send_the_bytes_of_the_scenario(ranks, name, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", [*ROUTES, "continued"])
 @pytest.mark.parametrize(("name", "shards"), [run for run in RUNS if run[0] in RESUMED])
 def test_jobs_resume_exactly_within_a_round(ranks, name, shards, route):
     for found in ranks:
@@ -98,7 +99,6 @@ def test_every_section_is_carried_named_or_without_effect():
         {"evaluation.ema": 0.9},
         {"precision.param_dtype": "bfloat16"},
         {"schedule.offload": True},
-        {"steps": 7},
         {"weight_decay_groups": {"missing": 0.1}},
         {"lr_schedule.scaling": "sqrt", "lr_schedule.reference_batch": 8},
     ],
@@ -112,7 +112,8 @@ def test_a_setting_that_is_left_out_is_named(settings):
 
 
 @pytest.mark.parametrize(
-    ("policy", "clipping", "buckets"), [("dataflow", None, 3), ("dataflow", 1.0, None), ("none", None, None)]
+    ("policy", "clipping", "buckets"),
+    [("dataflow", None, 3), ("dataflow", 1.0, None), ("none", None, None), ("fsdp", None, None), ("ddp", None, None)],
 )
 def test_buckets_are_carried_unless_clipping_needs_all_gradients(policy, clipping, buckets):
     overlap = {"policy": policy} | ({"buckets": 3} if policy == "dataflow" else {})
@@ -123,7 +124,7 @@ def test_buckets_are_carried_unless_clipping_needs_all_gradients(policy, clippin
     ):
         build_optimizer(make_scenario("global clipping", 1), make_model(), settings)
     assert created.call_args.kwargs["buckets"] == buckets
-    assert ("overlap.policy" in str(caught[0].message)) == bool(clipping)
+    assert ("overlap.policy" in str(caught[0].message)) == (policy != "none" and buckets is None)
 
 
 def take_steps(model, optimizer, steps):
@@ -167,6 +168,66 @@ def test_another_schedule_is_rejected():
         build_optimizer(make_single("sparseloco", schedule="streaming_diloco"), make_model())
 
 
-def test_a_job_that_outlasts_the_scenario_keeps_the_final_rate():
-    _, scheduler = build_optimizer(make_single("replica clipping", **{"lr_schedule.final": 0.25}), make_model())
-    assert [scheduler.lr_lambdas[0](step) for step in (STEPS, 2 * STEPS)] == [0.25, 0.25]
+def test_a_job_that_outlasts_the_scenario_warns_and_keeps_both_final_rates():
+    model = make_model()
+    optimizer, scheduler = build_optimizer(make_single("outer orth_dion", **{"lr_schedule.final": 0.25}), model)
+    for step in range(1, STEPS + 4):
+        take_steps(model, optimizer, [step])
+        with pytest.warns(UserWarning, match=f"steps: .* {STEPS} steps") if step == STEPS + 1 else nullcontext():
+            scheduler.step()
+    assert scheduler.get_last_lr()[0] == 0.25 * 0.01
+    [outer] = [group for group in optimizer._outer.param_groups if group["role"] == "matrix"]
+    assert outer["lr"] == pytest.approx(0.25 * 0.02)
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_the_schedule_counts_updates_once_training_has_begun():
+    model = make_model()
+    optimizer, scheduler = build_optimizer(make_single("replica clipping"), model)
+    scheduler.step()
+    assert scheduler.last_epoch == 1
+    model(draw_batch(0, 1)[0]).sum().backward()
+    scheduler.step()
+    assert scheduler.last_epoch == 1
+    take_steps(model, optimizer, [1])
+    scheduler.step()
+    scheduler.step()
+    assert scheduler.last_epoch == 2
+    take_steps(model, optimizer, [2, 3])
+    with pytest.warns(UserWarning, match="2 updates"):
+        scheduler.step()
+    assert scheduler.last_epoch == 4
+
+
+def test_milestones_that_stay_behind_in_a_longer_job_are_named():
+    scenario = make_single("replica clipping", lr_schedule={"shape": "step", "milestones": [3]})
+    build_optimizer(scenario, make_model())
+    build_optimizer(scenario, make_model(), {"steps": 600, "lr_schedule.milestones": [300]})
+    with pytest.warns(UserWarning, match=r"lr_schedule.milestones=\[3\]"):
+        build_optimizer(scenario, make_model(), {"steps": 600})
+
+
+@pytest.mark.parametrize("name", ["global clipping", "muloco"])
+def test_autocast_does_not_reach_into_a_step(name):
+    models = {is_enabled: make_model().float() for is_enabled in (False, True)}
+    for is_enabled, model in models.items():
+        optimizer, _ = build_optimizer(make_single(name, dtype="float32"), model)
+        model(draw_batch(0, 1)[0]).sum().backward()
+        with torch.autocast("cpu", torch.bfloat16, enabled=is_enabled):
+            optimizer.step()
+    torch.testing.assert_close(models[True].state_dict(), models[False].state_dict(), rtol=0, atol=0)
+
+
+def test_large_stacks_that_need_copies_are_updated_in_chunks(monkeypatch):
+    def train():
+        model = make_model()
+        optimizer, _ = build_optimizer(make_single("muloco"), model)
+        take_steps(model, optimizer, range(1, 5))
+        return model.state_dict(), [len(one._cache.stacks) for one in (optimizer, optimizer._outer)]
+
+    whole, counts = train()
+    monkeypatch.setattr(buckets, "_MIN_CHUNKED_ELEMENTS", 1)
+    chunked, chunk_counts = train()
+    torch.testing.assert_close(chunked, whole, rtol=0, atol=1e-12)
+    # Three matrices and three biases are alike. Only the inner AdamW updates its biases in place.
+    assert chunk_counts == [counts[0] + 2, counts[1] + 4]

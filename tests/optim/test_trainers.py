@@ -14,7 +14,8 @@ from tests.optim.trainer_checks import SAVED_STEP, STEPS, make_llama, make_scena
 pytestmark = pytest.mark.slow
 
 DDP_TRAINERS = dict.fromkeys(["transformers", "accelerate", "lightning"], "recipe") | {
-    "transformers with muloco": "muloco"
+    "transformers with muloco": "muloco",
+    "lightning with muloco": "muloco",
 }
 HSDP_TRAINERS = {"transformers under HSDP": "recipe", "transformers with muloco under HSDP": "muloco"}
 #: What a trainer sends in a step for its own metrics and checkpoints.
@@ -44,6 +45,7 @@ def check_trainer(ranks, name, run):
         replicas = tuple(range(rank % (len(ranks) // 2), len(ranks), len(ranks) // 2))
         for step in (*whole, *resumed):
             assert 0 <= step["counted"].get(replicas, 0) - step["reported"].get("replicas", 0) <= TRAINERS_OWN_BYTES
+        assert all(map(torch.equal, whole[-1]["params"], ranks[replicas[0]][name][0]["steps"][-1]["params"]))
 
 
 @pytest.fixture(scope="module")

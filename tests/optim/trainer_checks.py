@@ -10,12 +10,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist.optim import build_optimizer
+from simdist.optim import build_optimizer, local_updates, optimizer_base
 from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.workloads.data.split import TensorBatches
 from tests.pages.blocks import blocks_of
@@ -49,7 +49,7 @@ def load_snippet(name, method):
         if any(f"{keyword} {one}(" in block.text for keyword in ("def", "class") for one in ("make_optimizer", name)):
             exec(block.text, namespace)
     scenario = make_scenario(method, make_llama, 1)
-    namespace["build_optimizer"] = lambda folder, model, settings: build_optimizer(scenario, model)
+    namespace["build_optimizer"] = lambda folder, model, settings: build_optimizer(scenario, model, settings)
     return namespace[name]
 
 
@@ -112,6 +112,9 @@ def record(train, folder, resumes):
 def main(folder, module, *names):
     dist.init_process_group("gloo")
     warnings.filterwarnings("error", module="simdist")
+    # What a checkpoint or the replicas' mean sends is no part of a step.
+    optimizer_base.gather_entries = _disable_current_modes()(optimizer_base.gather_entries)
+    local_updates.average_in_place = _disable_current_modes()(local_updates.average_in_place)
     found = {}
     for name in names:
         train = import_module(module).TRAINERS[name]

@@ -52,7 +52,8 @@ class MuLoCo(CompressedDiLoCo):
     def compute_matrix_scale(self, job: Job, step: int) -> float:
         if not self.outer_decay:
             return 1.0
-        return fmean(job.lr_schedule.at(done, job.steps, 1.0) for done in range(step - self.every, step))
+        # A real job may outlast its schedule.
+        return fmean(job.lr_schedule.at(min(one, job.steps), job.steps, 1.0) for one in range(step - self.every, step))
 
     def review(self, job: Job) -> list[str]:
         notes = super().review(job)

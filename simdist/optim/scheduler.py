@@ -1,0 +1,29 @@
+"""A scenario's learning rate schedule as a scheduler that follows the optimizer's count of updates."""
+
+from __future__ import annotations
+
+import warnings
+
+from torch.optim.lr_scheduler import LambdaLR
+
+from simdist.optim.optimizer_base import RuleOptimizerBase
+
+
+class UpdateScheduler(LambdaLR):
+    """A ``LambdaLR`` that ignores the calls that a loop makes for each micro-batch or rank, or for a skipped update.
+
+    Before the first backward pass, every call counts, so that a script can fast-forward the schedule.
+    """
+
+    optimizer: RuleOptimizerBase
+
+    def step(self, epoch: int | None = None) -> None:
+        """Advance by the number of updates since the last call."""
+        optimizer = self.optimizer
+        updates = optimizer._steps - optimizer._scheduled_steps
+        optimizer._scheduled_steps = optimizer._steps
+        is_training = optimizer._steps or any(param.grad is not None for param in optimizer._builder.names)
+        if updates > 1:
+            warnings.warn(f"got {updates} updates at one rate; expected scheduler.step() after each", stacklevel=1)
+        for _ in range(updates if is_training and self._step_count and epoch is None else 1):
+            super().step(epoch)
