@@ -5,18 +5,21 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from functools import partial
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from simdist.api.planning import plan
 from simdist.api.training import resume, run
 from simdist.errors import RunError
 from simdist.machine.tempdirs import locked_tempdir
-from simdist.optim import OrthDion
+from simdist.optim import OrthDion, build_optimizer
 from simdist.runs import builders
 from simdist.scenario import Scenario
 from simdist.units import format_size, format_time
@@ -27,6 +30,7 @@ STEPS = 6
 #: A decoder of 28M parameters. A step takes tens of milliseconds on a GPU, and under 2 GB.
 TIMED_WORKLOAD = {"name": "decoder", "width": 512, "depth": 8, "heads": 8, "hidden": 1536, "context": 512, "batch": 8}
 _TIMED_STEPS = 12
+_REPLICA_METHODS = ({"overlap": "dataflow"}, {"schedule": {"name": "diloco", "every": 4}})
 _SMALL_WORKLOAD = {"name": "decoder", "width": 32, "depth": 2, "heads": 2, "hidden": 64, "context": 16, "batch": 4}
 
 
@@ -51,6 +55,7 @@ def list_checks(gpu: str) -> dict[str, Callable[[], Finding]]:
         "ray engine": partial(check_engine, name="ray", actors=2),
         "resume": check_resume,
         "simdist.optim": check_optimizer,
+        "two DDP ranks": check_replicas,
         "speed and memory": partial(measure_speed, timed),
     }
     if torch.cuda.device_count() > 1:
@@ -82,21 +87,49 @@ def check_resume() -> Finding:
 
 def check_optimizer() -> Finding:
     """Step :class:`simdist.optim.OrthDion` in a plain loop, and compare it with the CPU."""
+    found = _train_script(builders.select_device(_make_scenario()))
+    return _compare_weights(found, _train_script(torch.device("cpu")), _make_model().state_dict())
 
-    def train(device: torch.device, steps: int) -> dict[str, Tensor]:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Embedding(64, 32), nn.Linear(32, 96), nn.GELU(), nn.Linear(96, 64)).to(device)
-        tokens = torch.randint(64, (2, 256)).to(device)
-        optimizer = OrthDion(model, lr=0.01, rank=8)
-        for _ in range(steps):
-            optimizer.zero_grad()
-            nn.functional.cross_entropy(model(tokens[0]), tokens[1]).backward()
-            optimizer.step()
-        return model.state_dict()
 
-    cpu = torch.device("cpu")
-    found = train(builders.select_device(_make_scenario()), STEPS)
-    return _compare_weights(found, train(cpu, STEPS), train(cpu, 0))
+def check_replicas() -> Finding:
+    """Train with buckets and with an outer step on two DDP ranks, and compare both with the CPU."""
+    kind = builders.select_device(_make_scenario()).type
+    backend = "nccl" if kind == "cuda" and torch.cuda.device_count() > 1 else "gloo"
+    with locked_tempdir() as scratch:
+        torch.multiprocessing.spawn(_train_replica, (kind, backend, scratch), nprocs=2)
+        pairs = torch.load(scratch / "0.pt", weights_only=True)
+    findings = [_compare_weights(found, expected, _make_model().state_dict()) for found, expected in pairs]
+    worst = max(findings, key=lambda one: one.figures["relative_error"])
+    return Finding(f"{backend} {worst.text}", worst.figures | {"backend": backend})
+
+
+def _train_replica(rank: int, kind: str, backend: str, folder: Path) -> None:
+    device = torch.device(kind, rank if backend == "nccl" else 0)
+    torch.get_device_module(device).set_device(device)
+    backends = "cpu:gloo,cuda:nccl" if backend == "nccl" else backend
+    dist.init_process_group(backends, (folder / "store").as_uri(), timedelta(minutes=2), world_size=2, rank=rank)
+    pairs = [[_train_script(one, method) for one in (device, torch.device("cpu"))] for method in _REPLICA_METHODS]
+    torch.save(pairs, folder / f"{rank}.pt")
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def _make_model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(64, 32), nn.Linear(32, 96), nn.GELU(), nn.Linear(96, 64))
+
+
+def _train_script(device: torch.device, method: Mapping[str, Any] | None = None) -> dict[str, Tensor]:
+    """Train Orth-Dion alone, or under DDP with the overrides ``method``, and return the weights."""
+    module = _make_model().to(device)
+    tokens = torch.randint(64, (2, 2, 256))[dist.get_rank() if method else 0].to(device)
+    model = nn.parallel.DistributedDataParallel(module) if method else module
+    optimizer = build_optimizer(_make_scenario(), model, method)[0] if method else OrthDion(model, lr=0.01, rank=8)
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(tokens[0]), tokens[1]).backward()
+        optimizer.step()
+    return module.state_dict()
 
 
 def measure_speed(scenario: Scenario) -> Finding:

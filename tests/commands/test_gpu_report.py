@@ -90,3 +90,10 @@ def test_both_loops_give_their_median_step_and_their_peak_memory(monkeypatch):
     monkeypatch.setattr(torch.cpu, "max_memory_allocated", lambda: 1_234_567, raising=False)
     # The plain loop's steps take 1, 3 and 5 seconds, and simdist's 9, 11 and 13.
     assert gpu_checks.measure_speed(scenario).text.startswith("plain loop 3s, 1.23MB; simdist 11s, 1.23MB; plan ")
+
+
+@pytest.mark.slow
+def test_two_ranks_pass_with_the_cpu_as_the_device(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(gpu_checks, "_make_scenario", partial(gpu_checks._make_scenario, device="cpu"))
+    assert gpu_checks.check_replicas().figures == {"relative_error": 0, "backend": "gloo"}
