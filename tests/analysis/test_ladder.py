@@ -106,7 +106,7 @@ def test_a_trend_needs_all_seeds_on_one_side(largest, trend):
     ("value", "bound", "holds"), [(0.9, None, False), (1.2, None, True), (1.5, None, False), (1.2, "upper", False)]
 )
 def test_a_band_holds_if_it_contains_a_measured_multiplier(value, bound, holds):
-    assert outcomes.check_bands({"DiLoCo": TokenMultiplier(value, bound=bound)}) == {"DiLoCo": holds}
+    assert outcomes.check_bands({"DiLoCo, 16-bit": TokenMultiplier(value, bound=bound)}) == {"DiLoCo, 16-bit": holds}
 
 
 def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):

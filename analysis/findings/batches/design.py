@@ -13,13 +13,6 @@ from simdist.scenario.overrides import override
 
 WIDTH = 40
 STEPS = 1080
-#: Each method's label in the ladder, whose settings it has.
-LADDER_LABELS = {
-    "AdamW, 16-bit": "AdamW",
-    "Muon, 1-bit": "Muon, 1-bit",
-    "Orth-Dion, 4-bit": "Orth-Dion, 4-bit",
-    "MuLoCo, 2-bit": "MuLoCo",
-}
 #: Batches of 1, 4 and 16 times the ladder's. The last has 68 steps, which must end with a synchronization.
 _RUNGS = (
     {"workload.batch": 8},
@@ -52,7 +45,7 @@ def study() -> StudySettings:
     return StudySettings(
         name="batches",
         base=override(ladder.scenario(), {**ladder.describe_model(WIDTH), **schedule}),
-        methods={label: methods[original] for label, original in LADDER_LABELS.items()},
+        methods={label: methods[label] for label in grids},
         tuning=TuningSettings(methods=grids, seeds=(100,), trials=14),
         seeds=(0, 1, 2),
         rungs=_RUNGS,
