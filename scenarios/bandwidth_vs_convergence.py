@@ -12,16 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import simdist
-from simdist import (
-    ComputeSettings,
-    DiagnosticsSettings,
-    EngineSettings,
-    EvaluationSettings,
-    MeshSettings,
-    Scenario,
-    Sweep,
-    WireSettings,
-)
+from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
@@ -36,7 +27,7 @@ NETWORKS = {
         *(f"{rate}Gbit/s" for rate in (1, 2, 5, 10)),
     ]
 }
-#: Optimizer for embeddings, head and norms. Tuning chose the same learning rate for every method.
+#: Optimizer for embeddings, head and norms. Tuning chose the same learning rate for all four.
 AUXILIARY = AdamW(lr=0.08)
 LOW_RANK: dict[str, Any] = {"scale": "spectral", "rank_fraction": 0.25, "left_side": "columns", "auxiliary": AUXILIARY}
 #: Hyperparameters tuned in 16 bits, from analysis/findings/alone/tuning.csv.
@@ -47,6 +38,12 @@ BEST: dict[str, Rule] = {
     # The paper's error feedback reaches a higher loss here (docs/findings/orth_dion.md).
     "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, form="momentum", **LOW_RANK),
 }
+#: MuLoCo takes five local steps of Muon per synchronization. From analysis/findings/encodings/muloco/trials.csv.
+MULOCO = {
+    "optimizer": BEST["Muon"],
+    "optimizer.auxiliary.lr": 0.04,
+    "schedule": {"name": "muloco", "every": 5, "outer": {"lr": 0.8, "momentum": 0.6}, "compression": None},
+}
 #: The codecs that every method was offered for the slow link, by bits per value. Without one, `wire` sends 16 bits.
 CODECS = {
     1: "sign",
@@ -55,8 +52,8 @@ CODECS = {
     8: "int8(bucket=64, rounding=nearest, scale_format=bf16)",
 }
 #: Each run's method and bits, from analysis/findings/encodings/trials.csv. The first ends highest, so all reach its
-#: loss, which is the report's target. The last gives the losses of one site alone, which needs no encoding.
-RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("Muon", 16)]
+#: loss, which is the report's target.
+RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("MuLoCo", 2)]
 
 
 def scenario() -> Scenario:
@@ -78,16 +75,16 @@ def scenario() -> Scenario:
         overlap=Dataflow(),
         engine=EngineSettings(name="ray", block="stacked"),
         evaluation=EvaluationSettings(every=20),
-        diagnostics=DiagnosticsSettings(every=24),
+        diagnostics=simdist.DiagnosticsSettings(every=24),
     )
 
 
 def build_method(method: str, bits: int) -> dict[str, Any]:
     """Return a run's overrides. Below 16 bits, all that crosses the slow link is encoded, with error feedback."""
-    changes: dict[str, Any] = {"optimizer": BEST[method]}
+    changes: dict[str, Any] = {"optimizer": BEST[method]} if method in BEST else dict(MULOCO)
     if bits in CODECS:
         changes["compression.replicas"] = {"name": "error_feedback", "codec": CODECS[bits]}
-        if isinstance(BEST[method], Dion | OrthDion):
+        if isinstance(changes["optimizer"], Dion | OrthDion):
             changes["optimizer.factor_codec"] = CODECS[bits]
     return changes
 

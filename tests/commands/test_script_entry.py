@@ -154,7 +154,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     share_one_site_plans(monkeypatch)
     keep_figures(monkeypatch, "time_vs_bandwidth")
     small = [
-        "steps=4",
+        "steps=5",  # a round of MuLoCo
         "lr_schedule.warmup=0",
         "workload.width=16",
         "workload.depth=1",

@@ -1,6 +1,6 @@
-"""The demo, and Muon at the encodings that cost it more than the tolerance. It may still reach an easy target first.
+"""The demo, and untuned variants that its rule excludes. They may still reach an easy target first.
 
-python -m analysis.findings.encodings.lossy_muon
+python -m analysis.findings.encodings.challengers
 """
 
 from __future__ import annotations
@@ -12,9 +12,16 @@ from simdist import Sweep
 
 def sweep() -> Sweep:
     fair = demo.sweep()
-    lossy = {f"{bits}-bit Muon": demo.build_method("Muon", bits) for bits in (4, 2)}
-    return Sweep(name=fair.name, base=fair.base, methods={**fair.methods, **lossy})
+    muloco = demo.build_method("MuLoCo", 2)
+    streaming = {"name": "streaming_diloco", "every": 5, "outer": muloco["schedule"]["outer"]}
+    challengers = {
+        "4-bit Muon": demo.build_method("Muon", 4),
+        "1-bit MuLoCo": demo.build_method("MuLoCo", 1),
+        **{f"2-bit MuLoCo, every {every}": muloco | {"schedule.every": every} for every in (10, 20)},
+        "2-bit Streaming DiLoCo with Muon": muloco | {"schedule": streaming},
+    }
+    return Sweep(name=fair.name, base=fair.base, methods={**fair.methods, **challengers})
 
 
 if __name__ == "__main__":
-    simdist.main(out="runs/lossy_muon", retime=demo.NETWORKS, report=True)
+    simdist.main(out="runs/challengers", retime=demo.NETWORKS, report=True)

@@ -15,6 +15,7 @@ PLAIN_BITS = 16
 TOLERANCE = 0.02
 LR_FACTORS = (1.0, 1 / 1.5, 1.5)
 TUNING_SEED = 100
+METHODS = (*demo.BEST, "MuLoCo")
 
 
 class Trial(NamedTuple):
@@ -26,10 +27,8 @@ class Trial(NamedTuple):
 
 
 def select_trials(measure_loss: Callable[[Trial], float]) -> list[Trial]:
-    """Return the demo's runs: each method at its cheapest encoding, and the best 16-bit method for one site alone."""
-    encoded = [_select_encoding(method, measure_loss) for method in demo.BEST]
-    plain = min((Trial(method, PLAIN_BITS) for method in demo.BEST), key=measure_loss)
-    return [_retune(trial, measure_loss) for trial in dict.fromkeys([*encoded, plain])]
+    """Return the demo's runs: each method at its cheapest encoding."""
+    return [_retune(_select_encoding(method, measure_loss), measure_loss) for method in METHODS]
 
 
 def _select_encoding(method: str, measure_loss: Callable[[Trial], float]) -> Trial:
@@ -44,9 +43,10 @@ def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
 
 def build_scenario(trial: Trial) -> Scenario:
     """Return the demo's job with the settings of a trial."""
-    tuned = demo.BEST[trial.method]
+    method = demo.build_method(trial.method, trial.bits)
+    tuned = method["optimizer"]
     rates = {
         "optimizer.lr": float(f"{tuned.lr * trial.lr_factor:.3g}"),
         "optimizer.weight_decay": float(f"{tuned.weight_decay / trial.lr_factor:.3g}"),
     }
-    return override(demo.scenario(), demo.build_method(trial.method, trial.bits) | rates)
+    return override(demo.scenario(), method | rates)
