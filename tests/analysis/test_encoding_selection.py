@@ -9,6 +9,7 @@ import pytest
 from analysis.findings.encodings import design
 from analysis.findings.encodings.__main__ import TRIALS, measure_loss
 from analysis.findings.encodings.design import Trial
+from analysis.findings.encodings.muloco.tuning import tune_muloco
 from scenarios import bandwidth_vs_convergence as demo
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.overrides import override
@@ -25,22 +26,27 @@ def select_runs():
 
 
 def test_cheapest_encoding_within_the_tolerance_is_retuned():
-    plain = dict(zip(demo.BEST, (4.0, 1.0, 3.0, 2.0), strict=True))
-    adamw, muon, dion, orth_dion = plain
+    plain = dict(zip(design.METHODS, (4.0, 1.0, 3.0, 2.0, 1.5), strict=True))
+    adamw, muon, dion, orth_dion, muloco = plain
     # Dion keeps its loss in two bits but not in four, and AdamW only in sixteen.
     excess = {(muon, 4): 0.019, (muon, 2): 0.021, (dion, 2): 0.0, (dion, 8): -0.5, (orth_dion, 1): 0.01}
-    gains = {Trial(muon, 4, 1.5): 0.1, Trial(muon, 16, 1 / 1.5): 0.1, Trial(muon, 2, 1.5): 0.5}
+    gains = {Trial(muon, 4, 1.5): 0.1, Trial(muloco, 16, 1 / 1.5): 0.1, Trial(muon, 2, 1.5): 0.5}
 
     def measure(trial):
         loss = plain[trial.method] - gains.get(trial, 0.0)
         return loss if trial.bits == 16 else loss + excess.get(trial[:2], math.inf)
 
-    expected = [(adamw, 16, 1.0), (muon, 4, 1.5), (dion, 2, 1.0), (orth_dion, 1, 1.0), (muon, 16, 1 / 1.5)]
+    expected = [(adamw, 16, 1.0), (muon, 4, 1.5), (dion, 2, 1.0), (orth_dion, 1, 1.0), (muloco, 16, 1 / 1.5)]
     assert design.select_trials(measure) == expected
 
 
 def test_demo_trains_what_the_trials_select():
     assert select_runs() == [Trial(method, bits, lr_factor=1.0) for method, bits in demo.RUNS]
+
+
+def test_demo_gives_muloco_its_tuned_settings():
+    scenario = design.build_scenario(Trial("MuLoCo", 2))
+    assert override(scenario, tune_muloco()).to_dict() == scenario.to_dict()
 
 
 def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
@@ -51,7 +57,7 @@ def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
 def test_page_lists_the_losses_of_the_trials():
     losses = read_losses()
     rows = read_table("docs/findings/encodings.md", "| method | 16 bits |")
-    assert [row[0] for row in rows] == [*demo.BEST]
+    assert [row[0] for row in rows] == [*design.METHODS]
     for method, *cells in rows:
         trials = [Trial(method, bits) for bits in (16, 8, 4, 2, 1)]
         assert cells == [f"{losses[trial]:.3f}" if trial in losses else "not run" for trial in trials]

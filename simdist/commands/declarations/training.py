@@ -61,11 +61,11 @@ def demo(
     verbose: VERBOSE = False,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Compare four optimizers from 10 Mbit/s to 10 Gbit/s.
+    """Compare five methods from 10 Mbit/s to 10 Gbit/s.
 
-    Trains AdamW, Muon, Dion and Orth-Dion with quantized messages on eight emulated workers (a few minutes), simulates
-    each bandwidth and writes a report to runs/bandwidth_vs_convergence, or beside it if that holds an older demo.
-    Finished runs are reused.
+    Trains AdamW, Muon, Dion, Orth-Dion and MuLoCo with quantized messages on eight emulated workers (a few minutes),
+    simulates each bandwidth and writes a report to runs/bandwidth_vs_convergence, or beside it if that holds an older
+    demo. Finished runs are reused.
     """
     _preload_ray_workers(["engine.name=ray", *(changes or [])], engine, ray_address, parallel)
     with freeze_imports():

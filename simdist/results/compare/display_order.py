@@ -18,13 +18,14 @@ _RESERVED_STYLES = {
     "Muon": 1,
     "Dion": 2,
     "Orth-Dion": 3,
+    "Orth-Dion (momentum)": 3,
     "DiLoCo": 4,
     "Streaming DiLoCo": 5,
     "MuLoCo": 6,
     "SparseLoCo": 8,
 }
 #: A label may say more than its method's name, as ``4-bit Muon`` and ``Orth-Dion d/4`` do.
-_METHOD = re.compile(rf"(?<![\w-])({'|'.join(_RESERVED_STYLES)})(?![\w-])")
+_METHOD = re.compile(rf"(?<![\w-])({'|'.join(map(re.escape, _RESERVED_STYLES))})(?![\w-])")
 
 
 def choose_style_indices(labels: Sequence[str]) -> list[int]:
