@@ -125,7 +125,7 @@ class LocalUpdateOptimizer(RuleOptimizerBase):
     @property
     def _model(self) -> nn.Module:
         """The model without its wrappers, or an empty one if this optimizer is a copy or has outlived it."""
-        module = self._module and self._module()
+        module = None if self._module is None else self._module()
         return nn.Module() if module is None else unwrap_module(module)
 
     def _list_own_weights(self) -> list[Tensor]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
@@ -27,3 +28,8 @@ class UpdateScheduler(LambdaLR):
             warnings.warn(f"got {updates} updates at one rate; expected scheduler.step() after each", stacklevel=1)
         for _ in range(updates if is_training and self._step_count and epoch is None else 1):
             super().step(epoch)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the position, and forget earlier updates, such as the one with which PyTorch creates a state."""
+        super().load_state_dict(state_dict)
+        self.optimizer._scheduled_steps = self.optimizer._steps

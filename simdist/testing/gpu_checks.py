@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.multiprocessing.spawn import spawn
 
 from simdist.api.planning import plan
 from simdist.api.training import resume, run
@@ -96,7 +97,7 @@ def check_replicas() -> Finding:
     kind = builders.select_device(_make_scenario()).type
     backend = "nccl" if kind == "cuda" and torch.cuda.device_count() > 1 else "gloo"
     with locked_tempdir() as scratch:
-        torch.multiprocessing.spawn(_train_replica, (kind, backend, scratch), nprocs=2)
+        spawn(_train_replica, (kind, backend, scratch), nprocs=2)  # type: ignore[no-untyped-call]  # torch lacks types
         pairs = torch.load(scratch / "0.pt", weights_only=True)
     findings = [_compare_weights(found, expected, _make_model().state_dict()) for found, expected in pairs]
     worst = max(findings, key=lambda one: one.figures["relative_error"])

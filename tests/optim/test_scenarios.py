@@ -196,6 +196,9 @@ def test_the_schedule_counts_updates_once_training_has_begun():
     take_steps(model, optimizer, [2, 3])
     with pytest.warns(UserWarning, match="2 updates"):
         scheduler.step()
+    take_steps(model, optimizer, [4])
+    scheduler.load_state_dict(scheduler.state_dict())
+    scheduler.step()
     assert scheduler.last_epoch == 4
 
 
