@@ -137,6 +137,7 @@ LIBRARY_USERS: dict[str, tuple[str, ...]] = {
     "torch.distributed": (
         "simdist/engines/ipc/torch_transport.py",
         "simdist/optim/*.py",
+        "simdist/testing/gpu_checks.py",
         "simdist/launcher/rank/*.py",
         "scenarios/scripts/*.py",
     ),

@@ -39,6 +39,7 @@ class OrthDion(RuleOptimizerBase):
     overwrite the tensors in ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
+        >>> from torch import nn
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
         >>> optimizer = OrthDion(model, lr=0.02, rank=2, auxiliary={"lr": 0.003})
         >>> [(group["role"], group["lr"]) for group in optimizer.param_groups]
