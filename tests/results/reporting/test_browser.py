@@ -145,7 +145,7 @@ def check_targets(page, comparison):
     dion = page.locator("#race .drawn").evaluate("chart => chart.data[3]")
     gain = comparison.mean_log_times["AdamW"] - comparison.mean_log_times[DION]
     assert dion["y"] == pytest.approx(np.exp(gain), rel=1e-3)
-    assert dion["marker"]["symbol"] == "square"
+    assert dion["marker"]["symbol"] == "triangle-up"
     page.get_by_label("as speedup").uncheck()
 
 
@@ -223,7 +223,7 @@ def check_tables(page):
 
 def check_layout(page):
     page.add_script_tag(path=Path(__file__).with_name("page_check.js"))
-    page.locator("details").evaluate_all("all => all.forEach(each => { each.open = true; })")
+    page.locator("body > details").evaluate_all("all => all.forEach(each => { each.open = true; })")
     assert "`" not in page.inner_text("body")
     page.get_by_label("Loss against").select_option(index=0)
     page.get_by_label("log x-axis").check()
