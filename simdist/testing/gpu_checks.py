@@ -97,7 +97,7 @@ def check_replicas() -> Finding:
     kind = builders.select_device(_make_scenario()).type
     backend = "nccl" if kind == "cuda" and torch.cuda.device_count() > 1 else "gloo"
     with locked_tempdir() as scratch:
-        spawn(_train_replica, (kind, backend, scratch), nprocs=2)  # type: ignore[no-untyped-call]  # torch lacks types
+        spawn(_train_replica, (kind, backend, scratch), nprocs=2)
         pairs = torch.load(scratch / "0.pt", weights_only=True)
     findings = [_compare_weights(found, expected, _make_model().state_dict()) for found, expected in pairs]
     worst = max(findings, key=lambda one: one.figures["relative_error"])
