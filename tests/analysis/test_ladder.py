@@ -89,8 +89,8 @@ def test_the_finding_quotes_the_stored_multipliers():
 
 
 def test_deficits_are_paired_by_seed():
-    muon = {"Muon, 1-bit": TokenMultiplier(1.0, {1: 2.0, 0: 0.5})}
-    orth_dion = {"Orth-Dion, 4-bit": TokenMultiplier(1.0, {0: 1.0, 1: 0.5})}
+    muon = {"1-bit Muon": TokenMultiplier(1.0, {1: 2.0, 0: 0.5})}
+    orth_dion = {"4-bit Orth-Dion": TokenMultiplier(1.0, {0: 1.0, 1: 0.5})}
     assert outcomes.measure_deficits(muon | orth_dion) == [2.0, 0.25]
     assert outcomes.measure_deficits(muon) == outcomes.measure_deficits(orth_dion) == []
 
@@ -106,7 +106,7 @@ def test_a_trend_needs_all_seeds_on_one_side(largest, trend):
     ("value", "bound", "holds"), [(0.9, None, False), (1.2, None, True), (1.5, None, False), (1.2, "upper", False)]
 )
 def test_a_band_holds_if_it_contains_a_measured_multiplier(value, bound, holds):
-    assert outcomes.check_bands({"DiLoCo, 16-bit": TokenMultiplier(value, bound=bound)}) == {"DiLoCo, 16-bit": holds}
+    assert outcomes.check_bands({"16-bit DiLoCo": TokenMultiplier(value, bound=bound)}) == {"16-bit DiLoCo": holds}
 
 
 def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):
@@ -136,7 +136,7 @@ def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):
 
     assert [rung.parameters for rung in rungs] == [20_740, 62_280, 62_280, 207_760]
     assert two.measured_parameters == 62_280
-    assert [one.multipliers["Orth-Dion, 4-bit"].value for one in (two, four)] == pytest.approx([1.5, 0.75])
-    assert list(two.trends) == ["Orth-Dion, 4-bit"]
-    assert planned["Orth-Dion, 4-bit"]["optimizer"]["rank_fraction"] == 1 / 4
+    assert [one.multipliers["4-bit Orth-Dion"].value for one in (two, four)] == pytest.approx([1.5, 0.75])
+    assert list(two.trends) == ["4-bit Orth-Dion"]
+    assert planned["4-bit Orth-Dion"]["optimizer"]["rank_fraction"] == 1 / 4
     assert {method["accumulate"] for method in planned.values()} == {1}

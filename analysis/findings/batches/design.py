@@ -36,10 +36,10 @@ def study() -> StudySettings:
     schedule = {"steps": STEPS, "lr_schedule.warmup": STEPS // 20, "lr_schedule.decay_fraction": None}
     outer = {"schedule.outer.lr": [0.408, 0.571, 0.8], "schedule.outer.momentum": [0.3, 0.6, 0.8]}
     grids = {
-        "AdamW, 16-bit": _build_grids(0.008, 0.08),
-        "Muon, 1-bit": _build_grids(0.02, 0.08),
-        "Orth-Dion, 4-bit": _build_grids(0.08, 0.08),
-        "MuLoCo, 2-bit": _build_grids(0.02, 0.02) | outer,
+        "16-bit AdamW": _build_grids(0.008, 0.08),
+        "1-bit Muon": _build_grids(0.02, 0.08),
+        "4-bit Orth-Dion": _build_grids(0.08, 0.08),
+        "2-bit MuLoCo": _build_grids(0.02, 0.02) | outer,
     }
     methods = ladder.study().methods
     return StudySettings(

@@ -14,10 +14,10 @@ SITES = (4, 8)
 INTERVAL = 30
 #: The sensitivity bands of the middle width, as they were written down before the largest was trained.
 REGISTERED_BANDS = {
-    "Muon, 1-bit": (0.83, 1.10),
-    "Orth-Dion, 4-bit": (0.77, 1.10),
-    "DiLoCo, 16-bit": (0.91, 1.44),
-    "MuLoCo, 2-bit": (0.84, 1.10),
+    "1-bit Muon": (0.83, 1.10),
+    "4-bit Orth-Dion": (0.77, 1.10),
+    "16-bit DiLoCo": (0.91, 1.44),
+    "2-bit MuLoCo": (0.84, 1.10),
 }
 
 _INT4 = "int4(bucket=64)"
@@ -28,18 +28,18 @@ _MUON = {"name": "muon", "lr": 0.02, "mu": 0.9, "scale": "spectral"}
 _ORTH_DION = {"name": "orth_dion", "lr": 0.02, "form": "momentum", "rank_fraction": 1 / 4, "factor_codec": _INT4}
 _OUTER = {"name": "sgd", "lr": 0.8, "momentum": 0.6, "nesterov": True}
 _METHODS: dict[str, dict[str, Any]] = {
-    "AdamW, 16-bit": {"optimizer": _ADAMW},
-    "Muon, 1-bit": {
+    "16-bit AdamW": {"optimizer": _ADAMW},
+    "1-bit Muon": {
         "optimizer": {**_MUON, "form": "gather"},
         "compression.replicas": {"groups": {"matrix": {"name": "error_feedback", "codec": "sign"}, **_FOUR_BIT_TABLES}},
     },
-    "Orth-Dion, 4-bit": {"optimizer": _ORTH_DION, "compression.replicas": {"groups": _FOUR_BIT_TABLES}},
-    "DiLoCo, 16-bit": {
+    "4-bit Orth-Dion": {"optimizer": _ORTH_DION, "compression.replicas": {"groups": _FOUR_BIT_TABLES}},
+    "16-bit DiLoCo": {
         "optimizer": _ADAMW,
         "schedule": {"name": "diloco", "every": INTERVAL, "outer": _OUTER},
         "wire.outer": "bf16",
     },
-    "MuLoCo, 2-bit": {"optimizer": _MUON, "schedule": {"name": "muloco", "every": INTERVAL, "outer": _OUTER}},
+    "2-bit MuLoCo": {"optimizer": _MUON, "schedule": {"name": "muloco", "every": INTERVAL, "outer": _OUTER}},
 }
 _ADAMW_GRID = {"optimizer.lr": [0.004, 0.008, 0.016]}
 _MATRIX_GRID = {"optimizer.lr": [0.01, 0.02, 0.04]}
@@ -77,11 +77,11 @@ def study() -> StudySettings:
     """Return the whole ladder. The largest model comes last, so that its band can be written down first."""
     small, middle, large = map(describe_model, WIDTHS)
     grids = {
-        "AdamW, 16-bit": _ADAMW_GRID | _AUXILIARY_GRID,
-        "Muon, 1-bit": _MATRIX_GRID | _AUXILIARY_GRID,
-        "Orth-Dion, 4-bit": _MATRIX_GRID | _AUXILIARY_GRID,
-        "DiLoCo, 16-bit": _ADAMW_GRID | _AUXILIARY_GRID | _OUTER_GRID,
-        "MuLoCo, 2-bit": _MATRIX_GRID | _AUXILIARY_GRID | _OUTER_GRID,
+        "16-bit AdamW": _ADAMW_GRID | _AUXILIARY_GRID,
+        "1-bit Muon": _MATRIX_GRID | _AUXILIARY_GRID,
+        "4-bit Orth-Dion": _MATRIX_GRID | _AUXILIARY_GRID,
+        "16-bit DiLoCo": _ADAMW_GRID | _AUXILIARY_GRID | _OUTER_GRID,
+        "2-bit MuLoCo": _MATRIX_GRID | _AUXILIARY_GRID | _OUTER_GRID,
     }
     return StudySettings(
         name="ladder",

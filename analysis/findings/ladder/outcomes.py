@@ -57,8 +57,8 @@ def _measure_method(rows: pd.DataFrame, target: float, baseline_steps: float) ->
 
 def measure_deficits(multipliers: Mapping[str, TokenMultiplier]) -> list[float]:
     """Return Orth-Dion's multiplier over Muon's for each seed, or an empty list if either method is unfinished."""
-    muon = multipliers.get("Muon, 1-bit")
-    orth_dion = multipliers.get("Orth-Dion, 4-bit")
+    muon = multipliers.get("1-bit Muon")
+    orth_dion = multipliers.get("4-bit Orth-Dion")
     if muon is None or orth_dion is None:
         return []
     return [value / muon.by_seed[seed] for seed, value in orth_dion.by_seed.items()]

@@ -1,7 +1,7 @@
 """Training of the ladder in parts, with every finished run appended to a table.
 
     python -m analysis.findings.ladder.train                                      # everything that the tables lack
-    python -m analysis.findings.ladder.train --rung 0 1 --method "Muon, 1-bit"    # several parts can run at once
+    python -m analysis.findings.ladder.train --rung 0 1 --method "1-bit Muon"    # several parts can run at once
 
 This trains the runs of ``simdist study design.py``, in an estimated 14 core-hours. It keeps no run folders, so any
 clone can continue from the committed tables:
