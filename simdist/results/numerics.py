@@ -173,6 +173,12 @@ def _widens_module_output(scenario: Mapping[str, Any]) -> bool:
     return _trains_module(scenario) and any(one.get("output_dtype") for one in _iter_sections(scenario))
 
 
+def _stacks_byte_gpt_on_gpu(scenario: Mapping[str, Any]) -> bool:
+    is_stacked = _stacks_workers(scenario) or bool(scenario.get("privacy"))
+    is_on_gpu = (scenario.get("engine") or {}).get("device", "cpu") != "cpu"
+    return is_stacked and is_on_gpu and _get_name(scenario, "workload") == "byte_gpt"
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
@@ -193,6 +199,7 @@ CORRECTIONS = (
     Correction(7, "regrouping keeps momenta, and alternating PowerSGD redraws a lost factor", _restarts_aggregation),
     Correction(7, "floating-point targets have the precision of the module's output", _widens_module_output),
     Correction(8, "shards encode their factors without the matrices that pad a stack", _encodes_padded_shards),
+    Correction(8, "byte_gpt's batched passes use fused kernels on a GPU too", _stacks_byte_gpt_on_gpu),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

@@ -189,9 +189,9 @@ class ByteGPTTask(BaseDecoderTask):
 
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         dtype = dtype or self._dtype
-        # A subclass may change the model. The stacked loss is tuned for CPUs, and applies rotary embeddings with
-        # complex numbers, which have no bfloat16 form.
-        if type(self) is not ByteGPTTask or dtype.itemsize < 4 or self._device.type != "cpu":
+        # A subclass may change the model. The stacked loss applies rotary embeddings with complex numbers, which have
+        # no bfloat16 form.
+        if type(self) is not ByteGPTTask or dtype.itemsize < 4 or self._device.type == "meta":
             return None
         tables = self._make_tables(dtype, self._device)
         return StackedByteGPTLoss(self.settings.depth, self.settings.heads, tables, self.output_dtype)

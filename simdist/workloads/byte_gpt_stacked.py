@@ -1,7 +1,7 @@
 """The loss of ``byte_gpt`` for several workers at once, each with its own parameters and batch.
 
 It equals ``torch.func.vmap`` of :meth:`simdist.workloads.byte_gpt.ByteGPTTask.loss` up to rounding, and is faster
-because it uses fused CPU kernels that ``vmap`` cannot batch. The residual stream is ``[workers, tokens, width]``.
+because it uses fused kernels that ``vmap`` cannot batch. The residual stream is ``[workers, tokens, width]``.
 """
 
 from __future__ import annotations

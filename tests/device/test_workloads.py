@@ -77,6 +77,15 @@ def test_the_decoder_fuses_attention_only_on_the_device(on_device, engine):
     assert (is_fused, is_fused_on_cpu) == (True, False)
 
 
+def test_stacked_workers_of_byte_gpt_fuse_attention_on_the_device(on_device):
+    workload = {"name": "byte_gpt", **TEXT, "corpus": f"file:{__file__}"}
+    # A lossy codec needs each worker's gradient.
+    changes = {**TWO_SHARDS, "workload": workload, "dtype": "float64", "wire": {"grads": "fp32"}}
+    fused, is_fused = on_device(train_counting_attention, changes, name="stacked")
+    fused.assert_close(on_device(train, changes, device="cpu"))
+    assert is_fused
+
+
 def attend_under_vmap():
     x = torch.ones(2, 1, 1, 4, 8, device=get_device(), requires_grad=True)
     torch.func.vmap(torch.nn.functional.scaled_dot_product_attention)(x, x, x).sum().backward()
