@@ -48,7 +48,7 @@ def compute_scale(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor
     dtype = _DTYPES[scale_format]
     peak = peak.double()
     scale = (peak / top).to(dtype)
-    return torch.where(scale.double() * top < peak, scale.nextafter(torch.full_like(scale, torch.inf)), scale)
+    return scale.nextafter(scale.masked_fill(scale.double() * top < peak, torch.inf))
 
 
 def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
@@ -76,4 +76,5 @@ def round_to_integers(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
     if rounding == "nearest":
         return z.round()
     low = z.floor()
-    return low + (draw_on_device(noise, z.shape, z.device).to(z) < z - low)
+    # Comparing in place gives floats, which is several times faster on a CPU than adding booleans.
+    return (z - low).gt_(draw_on_device(noise, z.shape, z.device).to(z)).add_(low)

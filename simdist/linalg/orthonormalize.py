@@ -30,7 +30,7 @@ def orthonormalize(p: Tensor) -> Tensor:
     All-zero matrices stay zero. So do trailing zero columns, which pad a batch whose matrices differ in rank.
     """
     q = reduced_q(p)
-    return torch.where(leading_columns_mask(p), q, torch.zeros_like(q))
+    return torch.where(leading_columns_mask(p), q, 0.0)
 
 
 def leading_columns_mask(x: Tensor) -> Tensor:
@@ -122,7 +122,7 @@ def infer_precision(x: Tensor) -> Tensor:
     precision = torch.full_like(x[..., :1, :1], torch.finfo(x.dtype).eps, dtype=torch.float64)
     for coarser in (torch.float32, torch.float16, torch.bfloat16):
         if coarser != x.dtype:
-            precision = torch.where(_is_representable(x, coarser), torch.finfo(coarser).eps, precision)
+            precision.masked_fill_(_is_representable(x, coarser), torch.finfo(coarser).eps)
     return precision
 
 
@@ -153,9 +153,9 @@ def factorize_gram(
     """
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)
+    half = _is_representable(gram, torch.float16)
     gram = gram.double()
     finite = torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
-    half = _is_representable(gram, torch.float16)
     finite = finite & ~(half & (gram.amax(dim=(-2, -1), keepdim=True) == _FP16_MAX))
     gram = torch.where(finite, gram, 0.0)
     squares = gram.diagonal(dim1=-2, dim2=-1)
@@ -171,9 +171,10 @@ def factorize_gram(
     # A pivot is the squared sine of the angle between a column and the span of the earlier columns. Pivots below this
     # tolerance are rounding error. The worst-case bound, r times the precision, would reject every column of a bfloat16
     # Gram matrix for r >= 128.
-    rounding = precision + half.squeeze(-1) * _FP16_MIN * weight.square()
+    inverse_squares = weight.square()
+    rounding = precision + half.squeeze(-1) * _FP16_MIN * inverse_squares
     tolerance = min(low_rank, 4) * rounding + 10 * low_rank * math.sqrt(length) * torch.finfo(torch.float64).eps
-    tolerance = torch.maximum(tolerance, min_square * weight.square())
+    tolerance = torch.maximum(tolerance, min_square * inverse_squares)
     lower, failed = torch.linalg.cholesky_ex(scaled)
     pivots = lower.diagonal(dim1=-2, dim2=-1).square()
     ok = (failed == 0) & (pivots > tolerance).all(dim=-1)

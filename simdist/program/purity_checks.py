@@ -66,15 +66,19 @@ def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
     versions = [] if _is_concurrent.get() else [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.
     is_skipped = _is_concurrent.get() or any(x.is_meta for x, _ in versions)
-    generator = None if is_skipped else torch.default_generator.get_state()
+    generator = None if is_skipped else _read_generator_state()
     yield
     if any(x._version != version for x, version in versions):
         raise ProgramError(
             f"{who} modified {what} in place; expected new tensors: write x - lr * grad instead of x.sub_(lr * grad)"
         )
-    if generator is not None and not generator.equal(torch.default_generator.get_state()):
+    if generator is not None and generator != _read_generator_state():
         raise ProgramError(
             f"{who} used torch's global generator, which makes runs nondeterministic; expected random numbers keyed "
             "by the matrix name: use normal(shape, worker.seed, name, step=step) from simdist.program.random (in an "
             "optimizer, inside stack.per_matrix)"
         )
+
+
+def _read_generator_state() -> bytes:
+    return torch.default_generator.get_state().numpy().tobytes()

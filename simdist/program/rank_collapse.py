@@ -15,7 +15,7 @@ RANK_LOSS = "_rank_loss"
 
 
 def report_rank_loss(
-    worker: Worker, names: Sequence[str], step: int, kept: Tensor, rank: Tensor | int, nonzero: Tensor
+    worker: Worker, names: Sequence[str], step: Tensor | int, kept: Tensor, rank: Tensor | int, nonzero: Tensor
 ) -> None:
     """Log each weight matrix whose low-rank update has under half the target rank, for the rank-collapse warning.
 
@@ -26,7 +26,9 @@ def report_rank_loss(
     if worker.index or kept.is_meta:
         return
     ranks = kept.new_full(kept.shape, rank) if isinstance(rank, int) else rank
-    columns = (x.reshape(-1, x.shape[-1])[0].tolist() for x in (kept, ranks, nonzero))
-    for name, effective, target, has_gradient in zip(names, *columns, strict=False):
-        if has_gradient and 2 * effective < target:
-            worker.observe(matrix=name, update=step, kept=effective, rank=target, **{RANK_LOSS: True})
+    kept, ranks, nonzero = (x.reshape(-1, x.shape[-1])[0, : len(names)] for x in (kept, ranks, nonzero))
+    # Each read makes a GPU synchronize, so only these flags are read in a healthy step.
+    for index, has_collapsed in enumerate((nonzero & (2 * kept < ranks)).tolist()):
+        if has_collapsed:
+            counts = {"update": int(step), "kept": int(kept[index]), "rank": int(ranks[index])}
+            worker.observe(matrix=names[index], **counts, **{RANK_LOSS: True})

@@ -97,7 +97,7 @@ async def compute_left_factor(
     average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy encoding to this average. With
     ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal.
     """
-    step = int(state.step)
+    step = 0 if method == "householder" else int(state.step)  # Only the randomized methods depend on it.
 
     async def orthonormalize_owned(p: Tensor) -> Tensor:
         cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])

@@ -423,7 +423,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
         # Steps 2 to 5: the power iteration, with all of its collectives.
         u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
-        report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
+        report_rank_loss(worker, stack.names, state.step, factor.count_directions(), self.get_rank(state), nonzero)
         # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
         matmul = replace(self._matmul_cost(stack, state, worker), numbers=0.0)
         await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
@@ -461,7 +461,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             terms = seen.accumulated, seen.captured
             return state._replace(buffer=skip_padding(self.plan().overwrite_residual, len(stack.names), terms))
         state = await self.feed_back(stack, worker, seen, state)
-        if self._should_average_buffers(stack, int(state.step) + 1):
+        if self._should_average_buffers(stack, state):
             state = state._replace(buffer=await StackAxis.over_replicas(stack, worker).mean(state.buffer, "buffer"))
         return state
 
@@ -473,9 +473,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         """Return the FLOPs and memory traffic of multiplying each matrix shard in ``stack`` by a low-rank factor."""
         return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], count_charged_matrices(stack, worker))
 
-    def _should_average_buffers(self, stack: Stack, step: int) -> bool:
+    def _should_average_buffers(self, stack: Stack, state: Any) -> bool:
         every = self.average_buffers_every
-        return every > 0 and step % every == 0 and self.syncs_replicas(stack.shape, stack.mesh)
+        return every > 0 and (int(state.step) + 1) % every == 0 and self.syncs_replicas(stack.shape, stack.mesh)
 
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None

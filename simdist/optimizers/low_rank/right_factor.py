@@ -205,12 +205,8 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     result = await gram_qr(w, passes, context.place, decide=guess or decide)
     update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
-    return FactorResult(
-        torch.where(result.keep, update, torch.zeros_like(update)),
-        torch.where(result.keep, update, v),
-        result.squares,
-        result.keep,
-    )
+    basis = torch.where(result.keep, update, v)
+    return FactorResult(torch.where(result.keep, update, 0.0), basis, result.squares, result.keep)
 
 
 def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:

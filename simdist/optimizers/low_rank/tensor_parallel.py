@@ -53,7 +53,7 @@ class LowRankRule(Protocol):
     def low_rank(self, shape: tuple[int, ...]) -> int: ...
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool: ...
     def multiplies_in(self, x: Tensor) -> torch.dtype: ...
-    def _should_average_buffers(self, stack: Stack, step: int) -> bool: ...
+    def _should_average_buffers(self, stack: Stack, state: Any) -> bool: ...
 
 
 def select_form(choice: RightFactorSettings) -> TensorForm:
@@ -103,7 +103,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     await right.apply(w, basis, context)
     # The elementwise update counts the memory traffic of these two.
     await record_compute(worker, "factors", dtype, *[replace(matmul, numbers=0.0)] * 2)
-    if rule._should_average_buffers(stack, step + 1):
+    if rule._should_average_buffers(stack, state):
         await StackAxis.over_replicas(stack, worker).mean(x, "buffer")
     return state._replace(step=state.step + 1)
 
