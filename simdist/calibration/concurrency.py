@@ -20,6 +20,7 @@ from itertools import zip_longest
 
 from simdist.calibration.result import round_significant
 from simdist.files.iperf3_reader import Interval, Transfer, average_rate
+from simdist.results.compare.grouping import group_by
 from simdist.units import format_rate
 
 #: Seconds by which two start times, which are rounded down, can misstate their distance.
@@ -28,9 +29,8 @@ _CLOCK_ERROR = 0.99
 
 def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Transfer]:
     """Replace the transfers that shared a direction at the same time by one transfer with all their streams."""
-    directions: dict[tuple[str, ...], list[Transfer]] = {}
-    for one in transfers:  # Only one host's clock is compared with itself.
-        directions.setdefault((one.source, one.target, one.protocol, one.process.host), []).append(one)
+    # Only one host's clock is compared with itself.
+    directions = group_by(transfers, lambda one: (one.source, one.target, one.protocol, one.process.host))
     merged = []
     for (source, target, *_), group in directions.items():
         batches = [(batch, "their times overlap") for batch in _find_overlaps(group)]
@@ -58,10 +58,7 @@ def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Tr
 
 def _group_ports(transfers: Sequence[Transfer]) -> list[list[Transfer]]:
     """Group distinct transfers by their port, on which only one runs at a time."""
-    ports: dict[int, list[Transfer]] = {}
-    for one in dict.fromkeys(transfers):
-        ports.setdefault(one.process.port, []).append(one)
-    return list(ports.values())
+    return list(group_by(dict.fromkeys(transfers), lambda one: one.process.port).values())
 
 
 def _find_overlaps(transfers: Sequence[Transfer]) -> Iterator[list[Transfer]]:

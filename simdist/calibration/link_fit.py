@@ -19,6 +19,7 @@ from simdist.calibration.result import Calibration, Comparison, build_topology, 
 from simdist.errors import InputError
 from simdist.files.iperf3_reader import Transfer
 from simdist.network.network import Network
+from simdist.results.compare.grouping import group_by
 from simdist.units import format_rate, format_size, format_time
 
 #: iperf3 sends UDP at 1 Mbit/s per stream, with binary or decimal prefix, unless -b is given.
@@ -93,9 +94,7 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
 
 def _find_slowest(tests: Sequence[_Test], round_trip: float, notes: list[str]) -> tuple[_Test, list[_Test]]:
     """Return the fastest test of the slowest direction, and the tests that show its limit per connection."""
-    directions: dict[tuple[str, str], list[_Test]] = {}
-    for test in sorted(tests, key=lambda test: test.rate):
-        directions.setdefault((test.source, test.target), []).append(test)
+    directions = group_by(sorted(tests, key=lambda test: test.rate), lambda test: (test.source, test.target))
     fastest = []
     for (source, target), own in directions.items():
         back, widest = directions.get((target, source), own), max(own, key=lambda test: test.streams)
@@ -151,9 +150,7 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
             notes.append("the UDP test lost almost nothing, so the link may be faster than the rate set with -b")
     elif len(usable) < len(transfers):
         notes.append("UDP tests are not used, because there is a TCP test")
-    groups: dict[tuple[str, str, str, int], list[Transfer]] = {}
-    for one in merge_concurrent(usable, notes):
-        groups.setdefault((one.source, one.target, one.protocol, one.streams), []).append(one)
+    groups = group_by(merge_concurrent(usable, notes), lambda one: (one.source, one.target, one.protocol, one.streams))
     tests = []
     for key, group in groups.items():
         received = [one for one in group if one.received]
@@ -166,10 +163,7 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
 def _group_pings(pings: Sequence[Ping], notes: list[str]) -> dict[str, float]:
     """Return the median round trip in seconds to each target."""
     round_trips = {}
-    targets: dict[str, list[Ping]] = {}
-    for ping in pings:
-        targets.setdefault(ping.target, []).append(ping)
-    for target, own in targets.items():
+    for target, own in group_by(pings, lambda ping: ping.target).items():
         if answered := [ping.round_trip for ping in own if ping.received]:
             round_trips[target] = statistics.median(answered)
         sent, received = sum(ping.sent for ping in own), sum(ping.received for ping in own)

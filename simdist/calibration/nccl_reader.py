@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from simdist.communication.algorithms import OPS
 from simdist.errors import InputError
 from simdist.files.log_reader import separate_processes, split_json
+from simdist.results.compare.grouping import group_by
 
 _ELEMENT_BYTES = {
     **dict.fromkeys(("int8", "uint8", "char", "f8e4m3", "f8e5m2", "fp8_e4m3", "fp8_e5m2"), 1),
@@ -141,10 +142,8 @@ def parse_nccl_tests(text: str, where: str, operation: str | None = None) -> tup
             continue
         if footer and footer[1] == "FAILED":
             notes.append(f"{name}: nccl-tests found wrong values in its results")
-        by_size: dict[int, list[float]] = {}
-        for row in sorted(rows, key=lambda row: row.size):
-            by_size.setdefault(row.size, []).append(row.seconds)
-        seconds = {size: statistics.median(times) for size, times in by_size.items()}
+        by_size = group_by(rows, lambda row: row.size)
+        seconds = {size: statistics.median(row.seconds for row in by_size[size]) for size in sorted(by_size)}
         tables.append(NcclTable(found, servers, gpus, device, seconds))
     if failures and not tables:
         raise InputError(f"{failures[0]}; expected a finished run")
@@ -229,11 +228,8 @@ def _count_gpus(ranks: list[re.Match[str]], where: str, notes: list[str]) -> lis
     Servers may print the same name, so a repeated device number starts another server. If all ranks of a name have one
     device number, a repeated bus address does.
     """
-    hosts: dict[str, list[re.Match[str]]] = {}
-    for rank in ranks:
-        hosts.setdefault(rank["host"].strip(), []).append(rank)
     sizes: list[int] = []
-    for host, own in hosts.items():
+    for host, own in group_by(ranks, lambda rank: rank["host"].strip()).items():
         gpus = Counter(rank["device"] for rank in own)
         if len(gpus) == 1 < len(own):  # Each process may see only its own GPU.
             gpus = Counter(rank["bus"] for rank in own)
