@@ -141,7 +141,7 @@ class SteadyPeriodPlanner:
             patterns = [one._replace(pattern=watched) if one in undeclared else one for one in self._patterns]
             # The last step of a run may always differ.
             trace = self._trace(steps + 1 + self._rounds.ending, patterns)
-            self._observed[key] = _fit_pattern(trace.keys[:steps], first, length)
+            self._observed[key] = fit_pattern(trace.keys[:steps], first, length)
         found = self._observed[key]
         if found == StepPattern(length, first):
             return notes
@@ -204,14 +204,17 @@ def _trace_kinds(
     return _Trace(estimates, sources, [keys[source - 1] for source in sources], is_sampled)
 
 
-def _fit_pattern(keys: Sequence[Hashable], startup: int, period: int) -> StepPattern:
+def fit_pattern(keys: Sequence[Hashable], startup: int, period: int, repeated: int = 0) -> StepPattern:
     """Return the shortest start-up and period that ``keys`` follow, given a lower bound and a divisor.
 
-    >>> _fit_pattern("xxabbabbab", startup=0, period=1)
+    At least ``repeated`` keys must follow the first period, or else the pattern is random.
+
+    >>> fit_pattern("xxabbabbab", startup=0, period=1)
     StepPattern(period=3, startup=2, ending=0, random=False)
     """
     patterns = []
     for length in range(period, len(keys) - startup + 1, period):
         differing = (index + 1 for index in range(startup, len(keys) - length) if keys[index] != keys[index + length])
         patterns.append(StepPattern(length, max(differing, default=startup)))
-    return min(patterns, key=lambda pattern: (pattern.startup + pattern.period, pattern.startup))
+    shortest = min(patterns, key=lambda pattern: (pattern.startup + pattern.period, pattern.startup))
+    return shortest if shortest.startup + shortest.period + repeated <= len(keys) else StepPattern(random=True)

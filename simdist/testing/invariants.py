@@ -22,6 +22,7 @@ from simdist.optimizers import Rule
 from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism.update_batches import find_smallest_batch
 from simdist.planner.core import RunEstimate, plan
+from simdist.planner.steady_period import fit_pattern
 from simdist.program import StepPattern
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.callbacks import OnStep
@@ -259,13 +260,7 @@ def find_unplanned_pattern(estimate: RunEstimate, sent: Sequence[int]) -> StepPa
     steady = sum(sent[first : first + periods * estimate.steps])
     if steady == periods * estimate.ledger.total_bytes and sum(sent[:first]) == first_bytes:
         return None
-    patterns = []
-    for period in range(1, len(sent)):
-        differing = (step for step in range(1, len(sent) - period + 1) if sent[step - 1] != sent[step - 1 + period])
-        startup = max(differing, default=0)
-        if len(sent) - startup - period >= _MIN_REPEATED_STEPS:
-            patterns.append(StepPattern(period, startup))
-    return min(patterns, key=lambda one: (one.startup + one.period, one.startup), default=StepPattern(random=True))
+    return fit_pattern(sent, startup=0, period=1, repeated=_MIN_REPEATED_STEPS)
 
 
 def _check_repeat(case: Case) -> str | None:
