@@ -25,7 +25,6 @@ from simdist.planner.dry_runs import SimulatorCache as SimulatorCache
 from simdist.planner.dry_runs import build_meta_task as build_meta_task
 from simdist.planner.dry_runs import build_planned_job as build_planned_job
 from simdist.planner.dry_runs import is_built_in_decoder
-from simdist.planner.expert_parallel import list_expert_parallel_notes
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
 from simdist.planner.step_range import estimate_step_range
@@ -279,9 +278,10 @@ class RunEstimate:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the contents of ``plan.json``."""
+        workers = self.scenario.workers
         return {
             "name": self.scenario.name,
-            "workers": self.scenario.workers,
+            "workers": workers,
             "steps": self.steps,
             "schedule": self.scenario.schedule.name,
             "parameters": self.parameters,
@@ -300,14 +300,9 @@ class RunEstimate:
             "bottleneck_bytes_per_step": self.bottleneck_bytes_per_step,
             "bottleneck": self.bottleneck.to_dict(),
             "sent_bytes_per_worker": math.fsum(self.sent.values()),
-            "sent_bytes_total": math.fsum(self.sent.values()) * self.scenario.workers,
+            "sent_bytes_total": math.fsum(self.sent.values()) * workers,
             "sent": [
-                {
-                    "purpose": purpose,
-                    "axis": axis,
-                    "bytes_per_worker": size,
-                    "bytes_total": size * self.scenario.workers,
-                }
+                {"purpose": purpose, "axis": axis, "bytes_per_worker": size, "bytes_total": size * workers}
                 for (purpose, axis), size in self.sent.items()
             ],
             "memory": {**self.memory.to_dict(), "unfused_loss_reserved_bytes": self.unfused_loss_bytes},
@@ -353,7 +348,10 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     parameters = sum(math.prod(param.shape) * param.placement.experts for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task has only one tensor-parallel worker's part of the model
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
-    notes = (*job.notes, *notes, *list_expert_parallel_notes(scenario))
+    notes = (*job.notes, *notes)
+    if scenario.mesh.experts > 1:
+        note = "mesh.experts: routing is assumed to be balanced, and the all-to-alls do not overlap with computation"
+        notes = (*notes, note)
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         notes = (*notes, "FLOPs, memory and the bytes within a site are those of a full batch, also on slower GPUs")
     estimate = RunEstimate(

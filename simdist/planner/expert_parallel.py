@@ -1,8 +1,6 @@
-"""The model and the notes of a plan with ``mesh.experts``."""
+"""The model of a plan with ``mesh.experts``."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
 
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
@@ -30,9 +28,3 @@ def build_expert_parallel_task(scenario: Scenario) -> Task:
         "a Hugging Face mixture of experts, or a preset such as qwen3-30b-a3b with your model's sizes. `simdist "
         "launch` runs any script that routes its own tokens"
     )
-
-
-def list_expert_parallel_notes(scenario: Scenario) -> Iterator[str]:
-    """Yield the caveats of a plan with expert parallelism."""
-    if scenario.mesh.experts > 1:
-        yield "mesh.experts: routing is assumed to be balanced, and the all-to-alls do not overlap with computation"

@@ -271,20 +271,18 @@ def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:
 
     This is ``precision.param_dtype`` if set, else the dtype that ``wire.params`` casts to, else the run's dtype.
     """
-    if scenario.precision.param_dtype is not None:
-        return torch_dtype(scenario.precision.param_dtype)
-    return _wire_dtype(scenario, "params")
+    return _resolve_dtype(scenario, scenario.precision.param_dtype, "params")
 
 
 def resolve_reduce_dtype(scenario: Scenario) -> torch.dtype:
     """Return the dtype in which gradients are reduced."""
-    if scenario.precision.reduce_dtype is not None:
-        return torch_dtype(scenario.precision.reduce_dtype)
-    return _wire_dtype(scenario, "grads")
+    return _resolve_dtype(scenario, scenario.precision.reduce_dtype, "grads")
 
 
-def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
-    """Return the dtype in which tensors of ``role`` (such as "params") are sent; the run's dtype if not a cast."""
+def _resolve_dtype(scenario: Scenario, given: str | None, role: str) -> torch.dtype:
+    """Return ``given``, or the dtype in which ``role`` (such as "params") is sent; the run's dtype if not a cast."""
+    if given is not None:
+        return torch_dtype(given)
     codec = codec_named(scenario.codecs[role])
     return codec.dtype if isinstance(codec, Cast) else scenario.torch_dtype
 

@@ -328,12 +328,8 @@ def rank_methods(
             reversals.insert(0, _find_larger_batch(ranking, large, large_alone, scenarios, planner))
     rows = [_add_break_even(row, large_alone if row.candidate.is_large_batch else alone) for row in rows]
     analyses.finish()
-    return replace(
-        ranking,
-        methods=_sort_methods(rows[:listed]),
-        _bf16_rows=tuple(rows[listed:]),
-        reversals=tuple(filter(None, reversals)),
-    )
+    methods = _sort_methods(rows[:listed])
+    return replace(ranking, methods=methods, _bf16_rows=tuple(rows[listed:]), reversals=tuple(filter(None, reversals)))
 
 
 def _add_break_even(row: RankedMethod, alone: SitePlan | None) -> RankedMethod:
