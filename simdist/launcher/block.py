@@ -9,6 +9,7 @@ import os
 import pickle
 import select
 import signal
+import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,7 @@ import torch
 from torch import Tensor
 
 from simdist.launcher.arena import Arena
-from simdist.launcher.lobby import JoinRequest, open_lobby, receive_request
+from simdist.launcher.lobby import JoinRequest, receive_request
 from simdist.launcher.protocol import EXIT_SECONDS, Call, Exit, Heartbeat, ScriptSpec
 from simdist.launcher.rank.main import PRELOADED, run_rank
 from simdist.launcher.rank.operator_counter import register_kernels
@@ -128,7 +129,8 @@ class RankBlock:
         gc.freeze()  # a collection would otherwise write to, and so copy, the pages of all objects
         self._spec, self._inherited, self._interrupted = spec, inherited, False
         self._ranks: list[LocalRank] = []
-        self.lobby, self._their_lobby = open_lobby()
+        # The host's end, and the end that all processes of the script share.
+        self.lobby, self._their_lobby = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         # The ranks get the signal too, and may need the hub to save a checkpoint.
         signal.signal(signal.SIGINT, lambda number, frame: setattr(self, "_interrupted", True))
 

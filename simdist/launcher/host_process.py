@@ -58,17 +58,10 @@ class HostProcess:
         self.connection, theirs = Pipe()
         descriptors = {other: peer.fileno() for other, peer in peers.items()}
         environment = {"PYTHONHASHSEED": str(spec.seed % 2**32), **os.environ, "OMP_NUM_THREADS": str(spec.threads)}
+        package = str(Path(__file__).parents[1] / "__init__.py")
         with theirs:
             self._process = subprocess.Popen(
-                [
-                    sys.executable,
-                    "-u",
-                    "-c",
-                    _START,
-                    str(theirs.fileno()),
-                    str(Path(__file__).parents[1] / "__init__.py"),
-                    spec.scratch,
-                ],
+                [sys.executable, "-u", "-c", _START, str(theirs.fileno()), package, spec.scratch],
                 stdin=subprocess.PIPE,  # the host's watchdog waits for it to close
                 stdout=stdout,
                 stderr=stderr,

@@ -21,11 +21,6 @@ class JoinRequest(NamedTuple):
     pid: int
 
 
-def open_lobby() -> tuple[socket.socket, socket.socket]:
-    """Return the host's end, and the end that all processes of the script share."""
-    return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-
-
 def send_request(lobby: socket.socket, request: JoinRequest, connection: Connection, arena: Arena) -> None:
     """Send a request with the host's end of the new rank's connection, and with its arena."""
     socket.send_fds(lobby, [json.dumps(request).encode()], [connection.fileno(), arena.descriptor])

@@ -137,12 +137,8 @@ def _sum_work(counts: Mapping[Caveat, float]) -> list[dict[str, Any]]:
     for format in sorted({caveat.op.format for caveat in counts}):
         ops = [(caveat.op, count) for caveat, count in counts.items() if caveat.op.format == format]
         operators = add_operators(op.operators.scale(count) for op, count in ops if op.operators)
-        work.append(
-            {
-                "format": format,
-                "flops": math.fsum(count * op.flops for op, count in ops),
-                "memory_bytes": math.fsum(count * op.memory_bytes for op, count in ops),
-                "operators": operators.serialize() if operators else None,
-            }
-        )
+        flops = math.fsum(count * op.flops for op, count in ops)
+        size = math.fsum(count * op.memory_bytes for op, count in ops)
+        serialized = operators.serialize() if operators else None
+        work.append({"format": format, "flops": flops, "memory_bytes": size, "operators": serialized})
     return work

@@ -80,16 +80,12 @@ def _iter_crossing(log: EventLog, mesh: MeshShape, site: Sequence[int]) -> Itera
 def _check_data_parallel(steps: Sequence[Sequence[CollectiveOp | SendOp]], workers: int) -> None:
     """Raise InputError unless sites reduce their gradients in every step, and exchange nothing else that trains."""
     for ops in steps:
-        others = [op for op in ops if not _reduces_gradients(op)]
+        others = [op for op in ops if isinstance(op, SendOp) or op.purpose != "grad_reduce"]
         if len(others) == len(ops):
             raise InputError("its sites do not average gradients in every backward pass, as DDP and FSDP do")
         for op in others:
             if op.purpose not in _NEUTRAL and op.payload_bytes > _MAX_METRIC_BYTES * workers:
                 raise InputError(f"its sites exchange more than averaged gradients ({op.purpose})")
-
-
-def _reduces_gradients(op: CollectiveOp | SendOp) -> bool:
-    return isinstance(op, CollectiveOp) and op.purpose == "grad_reduce"
 
 
 def _restrict_log(log: EventLog, mesh: MeshShape, site: Sequence[int], factor: int) -> EventLog:

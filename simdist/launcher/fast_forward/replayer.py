@@ -104,13 +104,8 @@ class PassReplayer:
 
         @functools.wraps(step)
         def update(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            if (
-                type(optimizer) not in _SKIPPED_OPTIMIZERS
-                or _has_hooks(optimizer)
-                or args
-                or kwargs
-                or self._buffer is None
-            ):
+            can_skip = type(optimizer) in _SKIPPED_OPTIMIZERS and not _has_hooks(optimizer)
+            if not can_skip or args or kwargs or self._buffer is None:
                 return step(optimizer, *args, **kwargs)
             params = [x for group in optimizer.param_groups for x in group["params"] if x.grad is not None]
             states = [optimizer.state.get(x, {}) for x in params]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from simdist.launcher.file_protection.namespaces import read_ids
-from simdist.launcher.file_protection.scratch import read_signature
+from simdist.launcher.file_protection.scratch import iter_ancestors, read_signature
 
 #: The most entries that a search visits in all, and in one directory.
 MAX_ENTRIES = 5000
@@ -152,15 +152,11 @@ class Survey:
 
     def _add_ancestors(self) -> None:
         """Add the directories above the writable ones, so that an overlay starts as high as it can."""
-        seen: set[str] = set()
-        for path in list(self.writable):
-            while path not in seen:
-                seen.add(path)
-                with suppress(OSError):
-                    self._visit(path)
-                    if self._is_foreign(status := os.stat(path)):
-                        self.foreign[path] = _translate_mode(path, status)
-                path = os.path.dirname(path)
+        for path in {place for folder in self.writable for place in iter_ancestors(folder)}:
+            with suppress(OSError):
+                self._visit(path)
+                if self._is_foreign(status := os.stat(path)):
+                    self.foreign[path] = _translate_mode(path, status)
 
 
 def _list_mapped_ids(table: str, own: int) -> list[range]:

@@ -138,7 +138,9 @@ class _View:
             # Without privileges, the kernel rejects an overlay that would reveal what a mount hides.
             has_mounts = any(mount.path != folder and is_within(mount.path, folder) for mount in self._survey.mounts)
             if not (self._try_overlay(folder, False) or (has_mounts and self._try_overlay(folder, True))):
-                self._give_up(folder, has_mounts)
+                self.protection.failed.append(folder)
+                if not has_mounts:  # the file system is the cause
+                    self._waiting = sorted(path for path in self._waiting if not is_within(path, folder))
 
     def enter(self) -> None:
         """Make the view the root of this process."""
@@ -154,11 +156,6 @@ class _View:
     def _holds_files(self, path: str) -> bool:
         mount = next((self._mounts[place] for place in iter_ancestors(path) if place in self._mounts), None)
         return mount is not None and mount.holds_files and not is_within(path, str(self._scratch.folder))
-
-    def _give_up(self, folder: str, has_mounts: bool) -> None:
-        self.protection.failed.append(folder)
-        if not has_mounts:  # the file system is the cause
-            self._waiting = sorted(path for path in self._waiting if not is_within(path, folder))
 
     def _try_overlay(self, folder: str, piecewise: bool) -> bool:
         """Return whether ``folder`` got an overlay. If ``piecewise``, its subdirectories get their own later."""

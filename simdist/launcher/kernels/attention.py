@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from simdist.launcher.rank.compiled_regions import iter_nodes_since
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.operator_counter import OperatorCounter, hide_traffic, open_library
 from simdist.launcher.shapes.placeholders import set_value
@@ -64,14 +65,7 @@ def _run_stand_in(inputs: Sequence[Any], keys: AttendedKeys, tuned: bool) -> Ten
 def _hide_gradients(results: Iterable[Tensor], first_node: int) -> None:
     """Keep the backward pass from counting the matmuls behind ``results``, from a sequence number of autograd on."""
     pause = ExitStack()
-    pending: list[Any] = [x.grad_fn for x in results]
-    visited = set()
-    while pending:
-        node = pending.pop()
-        if node is None or node in visited or node._sequence_nr() < first_node:
-            continue
-        visited.add(node)
-        pending += [earlier for earlier, _ in node.next_functions]
+    for node in iter_nodes_since((x.grad_fn for x in results), first_node):
         if node.name().startswith(("Bmm", "Mm")):
             node.register_prehook(lambda gradients: pause.enter_context(OperatorCounter.pause()))
             node.register_hook(lambda gradients, incoming: pause.close())

@@ -98,11 +98,8 @@ def _name_line(file: str, number: int) -> str:
 @lru_cache(maxsize=4096)
 def _classify(file: str, function: str) -> tuple[int, bool]:
     """Return the first matching row of the table, or its length, and whether the code is a library's."""
-    if not (
-        file.startswith(_LIBRARIES)
-        or file.endswith(("contextlib.py", "typing_extensions.py", "/warnings.py"))
-        or _DEEPSPEED.search(file)
-    ):
+    is_wrapper = file.endswith(("contextlib.py", "typing_extensions.py", "/warnings.py"))
+    if not (is_wrapper or file.startswith(_LIBRARIES) or _DEEPSPEED.search(file)):
         return len(_PURPOSES), False
     rows = (row for row, (path, name, _) in enumerate(_PURPOSES) if path in file and name in function)
     return next(rows, len(_PURPOSES)), True

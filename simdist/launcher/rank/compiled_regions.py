@@ -6,11 +6,23 @@ import functools
 import threading
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
+
+
+def iter_nodes_since(roots: Iterable[Any], first: int) -> Iterator[Any]:
+    """Yield the autograd nodes that lead to the nodes ``roots``, from the sequence number ``first`` on, once each."""
+    pending = list(roots)
+    visited = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in visited and node._sequence_nr() >= first:
+            visited.add(node)
+            pending += [earlier for earlier, _ in node.next_functions]
+            yield node
 
 
 class NodeRanges:

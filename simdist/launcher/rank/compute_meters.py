@@ -89,12 +89,6 @@ class ThreadTimeMeter(ComputeMeter):
     def start(self, on_read: Callable[[], None]) -> None:
         self._since = time.thread_time()
 
-    def _stop(self) -> bool:
-        if self._since is None:
-            return False
-        self._seconds, self._since = self._seconds + time.thread_time() - self._since, None
-        return True
-
     def take(self) -> list[ComputeOp]:
         with self.pause():
             seconds, self._seconds = self._seconds, 0.0
@@ -103,11 +97,14 @@ class ThreadTimeMeter(ComputeMeter):
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        was_running = self._stop()
+        since = self._since
+        if since is not None:
+            self._seconds = self._seconds + time.thread_time() - since
+            self._since = None
         try:
             yield
         finally:
-            if was_running:
+            if since is not None:
                 self._since = time.thread_time()
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -114,7 +115,7 @@ def _move_to_mesh(x: Tensor, mesh: DeviceMesh | None) -> Tensor:
     return move_to(x, Place.GPU if mesh._device_type is GPU_TYPE else Place.HOST)
 
 
-def _move_inputs(module: torch.nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+def _move_inputs(args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     """Return the arguments of a forward pass on the GPU."""
     inputs = (args, kwargs)
     if tree_any_only(Tensor, lambda x: not get_place(x).is_gpu, inputs):
@@ -122,42 +123,39 @@ def _move_inputs(module: torch.nn.Module, args: Any, kwargs: dict[str, Any]) -> 
     return inputs
 
 
-def _redirect_ddp(device: CudaDevice) -> None:
-    run_forward = DistributedDataParallel._run_ddp_forward
+def _move_inputs_of(wrapper: type, name: str, applies: Callable[[Any], object]) -> None:
+    """Make a wrapper's method ``name`` move its arguments to the GPU, for the modules to which that ``applies``."""
+    forward = getattr(wrapper, name)
 
+    @functools.wraps(forward)
+    def forward_on_gpu(module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if applies(module):
+            args, kwargs = _move_inputs(args, kwargs)
+        return forward(module, *args, **kwargs)
+
+    setattr(wrapper, name, forward_on_gpu)
+
+
+def _redirect_ddp(device: CudaDevice) -> None:
     def drop_devices(arguments: dict[str, Any]) -> None:
         # Torch's modules accept attributes before their constructor has run.
         vars(arguments["self"])["_simdist_moves_inputs"] = bool(arguments["device_ids"]) and device.used
         arguments.update(device_ids=None, output_device=None)
 
-    @functools.wraps(run_forward)
-    def run_on_gpu(module: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
-        if vars(module).get("_simdist_moves_inputs"):
-            args, kwargs = _move_inputs(module, args, kwargs)
-        return run_forward(module, *args, **kwargs)  # type: ignore[no-untyped-call]  # torch leaves it without types
-
     rewrite_arguments(DistributedDataParallel, "__init__", drop_devices)
-    setattr(DistributedDataParallel, run_forward.__name__, run_on_gpu)
+    _move_inputs_of(DistributedDataParallel, "_run_ddp_forward", lambda ddp: vars(ddp).get("_simdist_moves_inputs"))
 
 
 def _redirect_fsdp1(device: CudaDevice) -> None:
-    forward = FullyShardedDataParallel.forward
-
     def translate_device(arguments: dict[str, Any]) -> None:
         if device.used or is_cuda(arguments["device_id"]):
             arguments["device_id"] = device.translate("cuda")
-
-    @functools.wraps(forward)
-    def forward_on_gpu(module: FullyShardedDataParallel, *args: Any, **kwargs: Any) -> Any:
-        if device.used and module._is_root is not False:
-            args, kwargs = _move_inputs(module, args, kwargs)
-        return forward(module, *args, **kwargs)
 
     rewrite_arguments(FullyShardedDataParallel, "__init__", translate_device)
     # FSDP computes on the current device of the accelerator, which it takes to be torch.cpu.
     get_current = choose_by_caller(torch.cpu.current_device, lambda: GPU_TYPE)
     device.on_first_use.append(lambda: vars(torch.cpu).update(current_device=get_current))
-    setattr(FullyShardedDataParallel, forward.__name__, forward_on_gpu)
+    _move_inputs_of(FullyShardedDataParallel, "forward", lambda fsdp: device.used and fsdp._is_root is not False)
 
 
 def _redirect_fsdp1_offloading(device: CudaDevice) -> None:
@@ -199,7 +197,7 @@ def _redirect_fsdp2() -> None:
     @functools.wraps(begin_forward)
     def begin_forward_on_gpu(state: Any, module: torch.nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
         if state._device is GPU_DEVICE and state._state_ctx.iter_forward_root is None:
-            args, kwargs = _move_inputs(module, args, kwargs)
+            args, kwargs = _move_inputs(args, kwargs)
         return begin_forward(state, module, args, kwargs)
 
     replace_imported(get_device, get_mesh_device)

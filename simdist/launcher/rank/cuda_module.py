@@ -9,7 +9,6 @@ from typing import Any, NoReturn
 import torch
 
 from simdist.errors import ProgramError
-from simdist.launcher.protocol import DeviceMemory
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_device import CudaDevice
@@ -157,6 +156,9 @@ def build_memory_functions(meter: MemoryMeter, total: int) -> dict[str, Any]:
     def get_free_and_total(*args: Any, **kwargs: Any) -> tuple[int, int]:
         return max(total - meter.current.reserved, 0), total
 
+    def summarize(*args: Any, **kwargs: Any) -> str:
+        return f"simulated GPU: {meter.current.in_use:,} bytes allocated, {meter.current.reserved:,} reserved"
+
     resets = ("reset_peak_memory_stats", "reset_max_memory_allocated", "reset_max_memory_cached")
     return {
         "memory_allocated": lambda *args, **kwargs: meter.current.in_use,
@@ -169,9 +171,5 @@ def build_memory_functions(meter: MemoryMeter, total: int) -> dict[str, Any]:
         "memory_stats": collect_statistics,
         "memory_stats_as_nested_dict": nest_statistics,
         "memory_snapshot": lambda *args, **kwargs: [],
-        **dict.fromkeys(("memory_summary", "list_gpu_processes"), lambda *args, **kwargs: _summarize(meter.current)),
+        **dict.fromkeys(("memory_summary", "list_gpu_processes"), summarize),
     }
-
-
-def _summarize(memory: DeviceMemory) -> str:
-    return f"simulated GPU: {memory.in_use:,} bytes allocated, {memory.reserved:,} reserved"

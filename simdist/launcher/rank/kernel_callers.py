@@ -33,7 +33,8 @@ def calls_kernels(frame: FrameType, shapes_only: bool) -> bool:
         if code in visited:
             continue
         visited.add(code)
-        if not packages.isdisjoint(_list_imports(code)):
+        imported = (one.argval for one in dis.get_instructions(code) if one.opname == "IMPORT_NAME")
+        if any(name.partition(".")[0] in packages for name in imported):
             return True
         for value in _list_references(code, namespace):
             if (package := _find_package(value)) in packages:
@@ -41,10 +42,6 @@ def calls_kernels(frame: FrameType, shapes_only: bool) -> bool:
             if isinstance(value, FunctionType) and package != "torch":
                 pending.append((value.__code__, value.__globals__))
     return False
-
-
-def _list_imports(code: CodeType) -> Iterator[str]:
-    return (one.argval.partition(".")[0] for one in dis.get_instructions(code) if one.opname == "IMPORT_NAME")
 
 
 def _list_references(code: CodeType, namespace: dict[str, Any]) -> Iterator[object]:

@@ -194,7 +194,7 @@ def count_fused_kernel(size: int, inputs: Sequence[torch.Tensor]) -> None:
 @contextmanager
 def hide_traffic() -> Iterator[None]:
     """Leave out the traffic of the calling thread's operators within the block, and of their gradient formulas."""
-    with nullcontext() if _state.counter is None else _state.counter.traffic.hide():
+    with nullcontext() if _state.counter is None else _state.counter.traffic.hidden.record():
         yield
 
 

@@ -27,6 +27,7 @@ from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import WARMUP_COLUMN
 from simdist.launcher.fast_forward.replayer import PassReplayer
 from simdist.launcher.protocol import ScriptSpec, StepLimitReached, StepRecord
+from simdist.launcher.rank.compiled_regions import iter_nodes_since
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.operator_counter import hide_traffic
 from simdist.launcher.rank.weight_watcher import WeightWatcher
@@ -39,6 +40,7 @@ _STARTS = {"start_powerSGD_iter": "PowerSGD", "start_localSGD_iter": "post-local
 _RECORDED_STEPS = 3
 #: Optimizers whose ``step`` is a few elementwise kernels over all parameters on a GPU.
 _ELEMENTWISE_OPTIMIZERS: tuple[Any, ...] = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
+_count_autograd_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
 
 
 class _Report(NamedTuple):
@@ -228,7 +230,9 @@ class StepTracker:
         """Return the reports that precede the graph of ``roots`` and whose names are not ``kept``, and the others."""
         if all(report.name in kept for report in self._metrics):
             return [], self._metrics
-        start = _find_first_node(roots, self._nodes_at_backward)
+        ends = (root.grad_fn if isinstance(root, torch.Tensor) else root.node for root in roots)  # tensors or edges
+        since = self._nodes_at_backward
+        start = min((node._sequence_nr() for node in iter_nodes_since(ends, since)), default=since)
         before: list[_Report] = []
         others: list[_Report] = []
         for report in self._metrics:
@@ -382,22 +386,6 @@ class StepTracker:
         else:
             self._advance()
             self._nodes_at_update = _count_autograd_nodes()
-
-
-def _count_autograd_nodes() -> int:
-    bindings: Any = torch._C._autograd
-    return int(bindings._get_sequence_nr())
-
-
-def _find_first_node(roots: Iterable[Any], since: int) -> int:
-    """Return the lowest number, from ``since`` on, of an autograd node that leads to the tensors or edges ``roots``."""
-    pending = [root.grad_fn if isinstance(root, torch.Tensor) else root.node for root in roots]
-    numbers: dict[Any, int] = {}
-    while pending:
-        if (node := pending.pop()) is not None and node not in numbers and node._sequence_nr() >= since:
-            numbers[node] = node._sequence_nr()
-            pending += [earlier for earlier, _ in node.next_functions]
-    return min(numbers.values(), default=since)
 
 
 def _is_closure(value: object) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -58,7 +57,8 @@ class TrafficCounter:
         self._totals = Traffic()
         #: The number of calls so far whose tensor values reached Python or decided a shape, as in ``nonzero``.
         self.value_reads = 0
-        self._hidden = NodeRanges()
+        #: The blocks whose operators are left out, together with their gradient formulas.
+        self.hidden = NodeRanges()
         #: For the compiled kernel so far: by storage and offset, the bytes to write, which are 0 for an input.
         self._fused = WeakKeyDictionary[UntypedStorage, dict[Any, int]]()
 
@@ -68,10 +68,6 @@ class TrafficCounter:
         totals = self._totals
         self._totals = Traffic()
         return totals
-
-    def hide(self) -> AbstractContextManager[None]:
-        """Leave out the operators within the block, and their gradient formulas."""
-        return self._hidden.record()
 
     def add(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], out: Any, has_places: bool) -> None:
         """Count a call. Unless tensors have places, it runs on the device."""
@@ -107,7 +103,7 @@ class TrafficCounter:
     def is_hidden(self) -> bool:
         """Whether the running operator is left out."""
         # With gradients enabled, a hidden node has made activation checkpointing repeat other operators.
-        return self._hidden.is_inside or (not torch.is_grad_enabled() and self._hidden.is_active)
+        return self.hidden.is_inside or (not torch.is_grad_enabled() and self.hidden.is_active)
 
     def _add_eager(self, size: int, is_in_pass: bool) -> None:
         self._end_fused_kernel()

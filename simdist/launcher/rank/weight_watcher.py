@@ -41,10 +41,6 @@ class WeightWatcher:
         self._is_stopped = not context.spec.finds_updates
         self._passes = self._writes = self._updates = 0
 
-    def list_weights(self) -> list[Tensor]:
-        """Return the weights that the script still has."""
-        return [x for reference, _ in self._versions if (x := reference()) is not None]
-
     def stop(self) -> None:
         """Find no further updates."""
         self._is_stopped = True
@@ -72,7 +68,7 @@ class WeightWatcher:
             self._context.hub.fail(
                 f"ran {self._passes} backward passes without an update that --max-steps could count", _ADVICE
             )
-        weights = self.list_weights()
+        weights = [x for reference, _ in self._versions if (x := reference()) is not None]  # those that still exist
         if len(weights) < max(1, len(self._versions)):
             weights = _find_weights()
         self._versions = [(weakref.ref(x), _read_versions(x)) for x in weights]

@@ -44,12 +44,8 @@ def describe_imbalance(traces: Mapping[int, RankTrace], roles: Roles) -> list[st
     for ranks in sorted(roles.peers):
         flops = [_count_flops(traces[rank]) for rank in ranks]
         if max(flops) - min(flops) > _MAX_IMBALANCE * max(flops):
-            return [
-                (
-                    f"the FLOPs of {name_ranks(ranks)} differ by {1 - min(flops) / max(flops):.0%}, so a rank that "
-                    "did not run may be slower or need more memory"
-                )
-            ]
+            fact = f"the FLOPs of {name_ranks(ranks)} differ by {1 - min(flops) / max(flops):.0%}"
+            return [f"{fact}, so a rank that did not run may be slower or need more memory"]
     return []
 
 
@@ -103,9 +99,8 @@ def _translate(waves: StepOps, calls: list[Call], roles: Roles, rank: int) -> St
             return replace(op, source=peer, tag=tag)
         size = op.payload_bytes
         if label == "gather" and (call := next(gathers)).op == "reduce":
-            size = (
-                split_evenly(sum(call.inputs), len(members))[members.index(rank)] * getattr(torch, call.dtype).itemsize
-            )
+            numel = split_evenly(sum(call.inputs), len(members))[members.index(rank)]
+            size = numel * getattr(torch, call.dtype).itemsize
         return replace(op, to=peer or 0, tag=tag, payload_bytes=size)
 
     return tuple(tuple(map(translate, wave)) for wave in waves)
