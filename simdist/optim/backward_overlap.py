@@ -62,7 +62,7 @@ class BackwardOverlap:
     """
 
     def __init__(self, source: StepSource, groups: ProcessGroups) -> None:
-        self._source = weakref.ref(source)
+        self._source: StepSource = weakref.proxy(source)
         self._groups = groups
         self._bucket_groups: list[AxisGroups] = []
         self._hooks: dict[Tensor, torch.utils.hooks.RemovableHandle] = {}
@@ -157,11 +157,9 @@ class BackwardOverlap:
 
         The result is a one-element tensor, 1 if changed and else 0, which avoids a GPU sync.
         """
-        source = self._source()
-        assert source is not None
         updates = [update for one in self._started for update in one.program.updates]
         is_same = self._is_expected(grads) and {*stacks} == {stack for own in self._stacks for stack in own}
-        if not (is_same and all(update.is_current(source._read_settings(update.stack)) for update in updates)):
+        if not (is_same and all(update.is_current(self._source._read_settings(update.stack)) for update in updates)):
             return torch.ones(1, dtype=torch.int32, device=self._device)
         changed = [_compute_checksums(one.program, grads, one.params).ne(one.checksums).any() for one in self._started]
         return torch.stack(changed).any().to(torch.int32).reshape(1)
@@ -188,9 +186,7 @@ class BackwardOverlap:
     @torch.no_grad()
     def _start_early(self) -> None:
         """Start the next parameter bucket's update ahead of ``step()``, unless ``param_groups`` was restructured."""
-        source = self._source()
-        assert source is not None
-        if not (self._started or source._can_step([stack for own in self._stacks for stack in own])):
+        if not (self._started or self._source._can_step([stack for own in self._stacks for stack in own])):
             self._stacks = []
             return
         grads = {
@@ -202,10 +198,8 @@ class BackwardOverlap:
         self._start(grads, self._exchanges.get(len(self._started)))
 
     def _start(self, grads: Mapping[Tensor, Tensor], exchanges: int | None) -> None:
-        source = self._source()
-        assert source is not None
         index = len(self._started)
-        program = source._prepare_step(self._stacks[index], grads, self.encoding, is_early=True)
+        program = self._source._prepare_step(self._stacks[index], grads, self.encoding, is_early=True)
         is_last = index == len(self._stacks) - 1  # the last bucket starts in step(), so its inputs cannot change
         checksums = torch.empty(0) if is_last else _compute_checksums(program, grads, grads)
         ordered = OrderedRun(program.start_exchanges(grads, self._bucket_groups[index]), self._device, index)

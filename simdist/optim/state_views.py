@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping
+from functools import partial
 from operator import is_
 from typing import Any, TypeAlias, cast
 
@@ -78,11 +79,12 @@ class StateViews:
 
     def is_edited(self, state: State) -> bool:
         """Return whether user code changed entries or step counts of the optimizer ``state`` since its last step."""
+        are_identical = partial(_are_equal, by_value=False) if self._is_nested else is_
         for param, published in self._published.items():
             entry = state.get(param)
             if not isinstance(entry, dict) or entry.keys() != published.keys():
                 return True
-            if not all(map(_are_identical if self._is_nested else is_, entry.values(), published.values())):
+            if not all(map(are_identical, entry.values(), published.values())):
                 return True
         return not all(torch.equal(*pair) for pair in self._scalars)
 
@@ -96,10 +98,6 @@ class StateViews:
 def _copy_compactly(x: Tensor) -> Tensor:
     """Return a copy of ``x``, stored as one expanded element if it is all zeros, as most initial states are."""
     return x.new_zeros(()).expand(x.shape) if x.is_meta or not x.any() else x.clone()
-
-
-def _are_identical(a: Any, b: Any) -> bool:
-    return _are_equal(a, b, by_value=False)
 
 
 def _are_equal(a: Any, b: Any, by_value: bool = True) -> bool:
