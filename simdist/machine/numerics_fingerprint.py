@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import platform
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -121,15 +122,12 @@ def get_processor_name(cpus: Path = _CPUINFO) -> str:
         cpus: a file in the format of Linux's ``/proc/cpuinfo``; if it is missing, :mod:`platform` is used.
     """
     fields: dict[str, str] = {}
-    try:
-        with cpus.open(encoding="utf-8", errors="replace") as file:
-            for line in file:
-                key, _, value = line.partition(":")
-                fields.setdefault(key.strip(), value.strip())
-                if not line.strip():
-                    break  # the first processor is representative
-    except OSError:
-        pass
+    with suppress(OSError), cpus.open(encoding="utf-8", errors="replace") as file:
+        for line in file:
+            key, _, value = line.partition(":")
+            fields.setdefault(key.strip(), value.strip())
+            if not line.strip():
+                break  # the first processor is representative
     if "model name" in fields:
         numbers = [
             f"{word} {fields[key]}" for word, key in (("family", "cpu family"), ("model", "model")) if key in fields

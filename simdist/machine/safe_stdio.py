@@ -65,9 +65,8 @@ def install_safe_streams() -> None:
             # Otherwise the next opened file would reuse the closed descriptor and receive the printed output.
             _redirect_to_devnull(descriptor)
     sys.stdin = sys.stdin or open(0, encoding="utf-8", closefd=False)  # noqa: SIM115  # it stays open like the others
-    sys.stdout, sys.stderr = (
-        _make_safe_stream(stream, number) for number, stream in ((1, sys.stdout), (2, sys.stderr))
-    )
+    sys.stdout = _make_safe_stream(sys.stdout, 1)
+    sys.stderr = _make_safe_stream(sys.stderr, 2)
 
 
 def check_stdout_complete() -> None:

@@ -82,32 +82,26 @@ def handle_signals() -> Iterator[None]:
 
 
 @contextmanager
-def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator[None]:
+def defer_signals(notify: Callable[[str], None] | None = lambda name: None) -> Iterator[None]:
     """Context manager that postpones the first Ctrl-C, SIGTERM or SIGHUP, so that a run can finish its step and save.
 
     The signal handler calls ``notify(signal_name)`` instead of raising. Nest this block in :func:`handle_signals`,
-    which raises KeyboardInterrupt on exit if a signal has arrived.
+    which raises KeyboardInterrupt on exit if a signal has arrived. With None, signals are not postponed.
     """
-    with _set_deferral(notify):
-        yield
-
-
-@contextmanager
-def allow_signals() -> Iterator[None]:
-    """Context manager that suspends :func:`defer_signals`. A pending Ctrl-C, SIGTERM or SIGHUP raises on entry."""
-    with _set_deferral(None):
-        raise_if_interrupted()
-        yield
-
-
-@contextmanager
-def _set_deferral(notify: Callable[[str], None] | None) -> Iterator[None]:
     outer = _state.notify
     try:
         _state.notify = notify
         yield
     finally:
         _state.notify = outer
+
+
+@contextmanager
+def allow_signals() -> Iterator[None]:
+    """Context manager that suspends :func:`defer_signals`. A pending Ctrl-C, SIGTERM or SIGHUP raises on entry."""
+    with defer_signals(None):
+        raise_if_interrupted()
+        yield
 
 
 def is_interrupted() -> bool:

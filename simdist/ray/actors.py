@@ -97,7 +97,15 @@ class Actor:
 
     def list_capacities(self) -> list[Capacity]:
         """Return the memory of this node and, if this actor has one, of its GPU."""
-        return list_capacities()
+        import ray
+
+        node = str(ray.get_runtime_context().get_node_id())
+        name = f"the node {ray.util.get_node_ip_address()}"
+        capacities = [Capacity(node, name, machine_memory())]
+        if (gpus := ray.get_gpu_ids()) and torch.cuda.is_available():
+            size = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
+            capacities.append(Capacity(f"{node}/{gpus[0]}", f"GPU {gpus[0]} of {name}", size))
+        return capacities
 
     def is_authenticated(self) -> bool:
         """Return whether this node's Ray requires a token."""
@@ -325,11 +333,9 @@ class ActorGroup:
         first = find_root_cause(errors)
         others = sorted(errors.keys() - {first})
         more = f" (also lost: actors {', '.join(map(str, others))})" if others else ""
-        return WorkersLost(f"{self._describe_actor(first)}, {self._describe_loss(first, errors[first])}{more}")
-
-    def _describe_loss(self, actor: int, error: BaseException) -> str:
-        node = self._places.nodes[actor] if self._places.nodes else None
-        return describe_loss(error, self._memory_advice, node)
+        node = self._places.nodes[first] if self._places.nodes else None
+        loss = describe_loss(errors[first], self._memory_advice, node)
+        return WorkersLost(f"{self._describe_actor(first)}, {loss}{more}")
 
     def _describe_actor(self, actor: int) -> str:
         block = self.blocks[actor]
@@ -398,19 +404,6 @@ class Capacity(NamedTuple):
     key: str
     name: str
     size: int
-
-
-def list_capacities() -> list[Capacity]:
-    """Return the memory of the calling actor's node and, if it has one, of its GPU."""
-    import ray
-
-    node = str(ray.get_runtime_context().get_node_id())
-    name = f"the node {ray.util.get_node_ip_address()}"
-    capacities = [Capacity(node, name, machine_memory())]
-    if (gpus := ray.get_gpu_ids()) and torch.cuda.is_available():
-        size = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
-        capacities.append(Capacity(f"{node}/{gpus[0]}", f"GPU {gpus[0]} of {name}", size))
-    return capacities
 
 
 def check_capacities(needs: Sequence[MemoryNeed], capacities: Sequence[Sequence[Capacity]]) -> None:

@@ -100,11 +100,8 @@ def find_head(address: str) -> RayHead:
         )
     if answer[1:2] not in (["ray"], ["AuthenticationError"]):
         raise InputError(f"{prefix}, but the service listening there is not a Ray head; {_EXPECTED}")
-    _check_local_node(
-        prefix,
-        f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
-        [_Node(*node.split("@", 2)) for node in answer[2:]],
-    )
+    nodes = [_Node(*node.split("@", 2)) for node in answer[2:]]
+    _check_local_node(prefix, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", nodes)
     return RayHead(address, loopback=answer[0] != host)
 
 

@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
-import torch
-
 from simdist.errors import InputError
 from simdist.machine.limits import count_cores
 from simdist.ray.address import find_head
@@ -28,11 +26,6 @@ from simdist.ray.runtime_env import build_runtime_env, upload_full_package
 
 #: Holds the patch that hides Ray's reports while simdist is connected.
 _hidden_reports = ExitStack()
-
-
-def default_actors(device: str) -> int:
-    """Return the default number of actors: one per GPU for ``cuda``, otherwise one per CPU core."""
-    return max(1, torch.cuda.device_count()) if device == "cuda" else count_cores()
 
 
 def normalize_address(address: str | None) -> str | None:

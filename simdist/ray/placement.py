@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
+
+import torch
 
 from simdist.errors import InputError
 from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
-from simdist.ray.cluster import default_actors, has_user_connection, keep_connected, normalize_address
+from simdist.ray.cluster import has_user_connection, keep_connected, normalize_address
 from simdist.ray.failures import RayletAddress
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
@@ -85,15 +88,8 @@ class ActorPlacement:
             # Nodes may have joined or left in the meantime, which Ray takes a few seconds to notice.
             need = self._actor_resources()
         order = self._assign_bundles()
-        return [
-            {
-                **need,
-                "scheduling_strategy": PlacementGroupSchedulingStrategy(
-                    self._group, placement_group_bundle_index=index
-                ),
-            }
-            for index in order
-        ]
+        strategy = partial(PlacementGroupSchedulingStrategy, self._group)
+        return [{**need, "scheduling_strategy": strategy(placement_group_bundle_index=index)} for index in order]
 
     def _try_reserve_colocated(self, need: Mapping[str, float]) -> bool:
         """Try to reserve colocated bundles, which requires large enough nodes and whole CPUs and GPUs per actor."""
@@ -196,7 +192,7 @@ class ActorPlacement:
 
 def count_default_actors(device: str, address: str | None, threads: int = 1) -> int:
     """Return the default number of actors: one per GPU or per ``threads`` CPUs, of the cluster or of this machine."""
-    local = default_actors(device) if device == "cuda" else max(1, count_cores() // threads)
+    local = max(1, torch.cuda.device_count() if device == "cuda" else count_cores() // threads)
     if normalize_address(address) is None and not has_user_connection():
         return local
     with keep_connected(address, 1):

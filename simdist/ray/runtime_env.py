@@ -42,6 +42,8 @@ UPLOAD_WARNING_BYTES = 50_000_000
 #: does. Ray would only find out after reading and compressing everything.
 UPLOAD_LIMIT_BYTES = 4 * 512 * 2**20
 
+#: Prints a notice to stderr only once, even if a restarted run attaches again.
+_notify_once = cache(print_notice)
 _PACKAGING = "ray._private.runtime_env.packaging"
 _UPLOAD = "upload_py_modules_if_needed"
 
@@ -137,12 +139,6 @@ def measure_upload_sizes(folder: Path, excludes: Sequence[str]) -> dict[str, int
         ignored = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE", "0") != "1"
         inside._dir_travel(folder, patterns, weigh, include_gitignore=ignored)
     return dict(sizes)
-
-
-@cache
-def _notify_once(message: str) -> None:
-    """Print a notice to stderr only once, even if a restarted run attaches again."""
-    print_notice(message)
 
 
 def find_unuploadable_paths(folder: str) -> Iterator[str]:
