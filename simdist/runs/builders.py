@@ -258,18 +258,16 @@ def build_engine(
     job: Job,
     ray_address: str | None = None,
     squeeze: bool = False,
-    stacked: bool | None = None,
-    blocks: list[range] | None = None,
+    checkpoint: Checkpoint | None = None,
 ) -> Engine:
     """Return the engine, not yet started, for a scenario whose workers all issue the same operations (lockstep).
 
     Args:
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
         squeeze: whether Ray actors may share CPUs if the cluster has become too small.
-        stacked: :func:`should_stack` for the checkpoint to resume from, if there is one.
-        blocks: the workers of each Ray actor; by default, :func:`assign_actor_blocks`.
+        checkpoint: the checkpoint to resume from, which can determine whether and in which groups workers are stacked.
     """
-    stacked = should_stack(scenario) if stacked is None else stacked
+    stacked = should_stack(scenario, checkpoint)
     engine = scenario.engine
     mesh = scenario.mesh.shape
     wiring = build_wiring(scenario)
@@ -277,7 +275,8 @@ def build_engine(
         from simdist.ray.engine import RayEngine, StackingMode
 
         inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
-        blocks = blocks or assign_actor_blocks(scenario, ray_address)
+        cohorts = list_saved_cohorts(scenario, checkpoint) if stacked else None
+        blocks = cohorts or assign_actor_blocks(scenario, ray_address)
         workers = max(map(len, blocks))
         job = select_streaming(scenario, job, workers)
         needs = {

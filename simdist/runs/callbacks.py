@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.errors import InputError, RunError
@@ -28,12 +29,16 @@ class RunCallbacks:
         on_end: called with the final model's state dict.
         track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
         on_accepted: called once after the first step, when the settings have passed all validation.
+        publish: called with the run folder after each checkpoint and at the end, even if the run fails.
+        display_name: returns the name to print for the run folder, such as the URL that it is uploaded to.
     """
 
     on_step: OnStep | None = None
     on_end: Callable[[dict[str, Tensor]], None] = lambda params: None
     track: str | Sequence[str] = ()
     on_accepted: Callable[[], None] = lambda: None
+    publish: Callable[[Path], None] = lambda folder: None
+    display_name: Callable[[Path], str] = str
 
     def __post_init__(self) -> None:
         """Raise InputError if ``track`` names an unusable experiment tracker, or if ``on_step`` is not callable."""

@@ -13,7 +13,7 @@ from simdist.machine.limits import machine_memory
 from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
 from simdist.program.mapped_tensors import keep_releasing_pages
 from simdist.results.io.operation_log import write_program
-from simdist.runs.builders import list_saved_cohorts, should_stack
+from simdist.runs.builders import should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
 from simdist.runs.final_model import export_final_model
@@ -36,9 +36,9 @@ _LARGE_MODEL = 2**26
 _PEAK_COPIES = 12
 
 
-def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
+def complete_run(session: Session) -> dict[str, Any]:
     """Train the run ``session`` to its end, save the results and final model, and return its ``summary.json`` data."""
-    values, peak = train(session, ray_address)
+    values, peak = train(session)
     with keep_releasing_pages():
         params, model = (None, None) if values is None else export_final_model(session, values)
         summary = session.save("stopped" if session.stopped else "done", params, peak)
@@ -47,10 +47,8 @@ def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
     return summary
 
 
-def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] | None, int]:
+def train(session: Session) -> tuple[dict[str, Tensor] | None, int]:
     """Train from the latest checkpoint, if any; return (the final parameters or None, the peak host memory in bytes).
-
-    ``ray_address`` is the Ray cluster on which to start the workers, if the run uses Ray.
 
     Raises:
         WorkersLost: if workers are lost more than ``engine.retries`` times since the last checkpoint.
@@ -58,7 +56,7 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
     """
     scenario = session.scenario
     recorder = session.recorder
-    saver = RunCheckpointer(recorder.folder, scenario, session.log, session.publish)
+    saver = RunCheckpointer(recorder.folder, scenario, session.log, lambda: session.hooks.publish(recorder.folder))
     session.last_saved = lambda: saver.step
     session.is_saved_only_at_url = saver.is_only_at_url
 
@@ -67,11 +65,13 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
             # Starting the workers can take minutes, and changes nothing in the run folder.
             with session.rebuild_history(), allow_signals():
                 checkpoint = saver.load_latest(session.job)
-                session.stacked = should_stack(scenario, checkpoint)
-                if scenario.engine.stacked and scenario.lockstep and not session.stacked:
+                if scenario.engine.stacked and scenario.lockstep and not should_stack(scenario, checkpoint):
                     session.log(explain_unstacked(scenario))
-                session.cohorts = list_saved_cohorts(scenario, checkpoint) if session.stacked else None
-                record = (LockstepRecord if scenario.lockstep else EventRecord)(session, ray_address, resources)
+                record: RunRecord
+                if scenario.lockstep:
+                    record = LockstepRecord(session, resources, checkpoint)
+                else:
+                    record = EventRecord(session, resources)
                 record.start(checkpoint, saver)
             if session.is_verbose and (used := record.engine.describe_resources()):
                 session.log(f"{scenario.workers} workers in {used}")
@@ -79,7 +79,7 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
                 session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
             recorder.record_code_changes(record.step, saver.changed_files)
             session.record_nodes(record.engine, record.step)
-            session.warn_about_head_loss(ray_address)
+            session.warn_about_head_loss()
             try:
                 _run_steps(record, saver)
             finally:
@@ -90,7 +90,7 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
             return record.collect_results()
 
     with retain_freed_memory(_reuses_buffers(session)):
-        return retry_on_worker_loss(session, attempt, "the last checkpoint")
+        return retry_on_worker_loss(session, attempt)
 
 
 def _reuses_buffers(session: Session) -> bool:
@@ -133,7 +133,7 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
         raise
 
 
-def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str) -> T:
+def retry_on_worker_loss(session: Session, attempt: Callable[[], T]) -> T:
     """Return ``attempt()``, calling it again when worker processes die, such as with a lost Ray node.
 
     The setting ``engine.retries`` limits the retries per checkpoint, so a run that makes progress can finish.
@@ -141,7 +141,6 @@ def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str)
     Args:
         attempt: function that trains from the last checkpoint, or from step 1 if there is none. The result is bitwise
             identical either way.
-        where: description of the restart point, used in the log message.
 
     Raises:
         WorkersLost: if workers are lost again after the last retry.
@@ -161,4 +160,4 @@ def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str)
                 raise WorkersLost(f"{loss} (after {retries} restarts, the limit set by engine.retries)") from loss
             rows = session.recorder.steps
             recoveries.append({"after_step": rows[-1]["step"] if rows else 0, "reason": str(loss)})
-            session.log(f"{loss}. Restarting from {where} (retry {failures[saved]} of {retries})")
+            session.log(f"{loss}. Restarting from the last checkpoint (retry {failures[saved]} of {retries})")

@@ -19,14 +19,7 @@ from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.model_files import ADAPTER_FILE
 from simdist.results.io.schemas import read_summary
-from simdist.runs.builders import (
-    build_engine,
-    build_event_engine,
-    build_job,
-    build_task,
-    list_saved_cohorts,
-    should_stack,
-)
+from simdist.runs.builders import build_engine, build_event_engine, build_job, build_task
 from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
 from simdist.runs.final_model import load_saved_model, to_state_dict
@@ -120,9 +113,7 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
         snapshot = Snapshot(get_saved_parts(checkpoint), EventLog(scenario.workers), replay=False)
         stored = run_to_boundary(build_event_engine(scenario, job), scenario.mesh.shape, snapshot, 0)
     else:
-        stacked = should_stack(scenario, checkpoint)
-        cohorts = list_saved_cohorts(scenario, checkpoint) if stacked else None
-        with build_engine(scenario, job, stacked=stacked, blocks=cohorts) as engine:
+        with build_engine(scenario, job, checkpoint=checkpoint) as engine:
             engine.restore(upgrade_states(checkpoint, engine, job)[0], checkpoint.step)
             stored = engine.parameters()
     if stored is None:

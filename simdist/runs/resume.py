@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -29,7 +29,6 @@ from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run, run
-from simdist.runs.session import PublishFn
 from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
@@ -45,8 +44,6 @@ def resume(
     changes: Mapping[str, Any],
     progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: PublishFn = lambda folder: None,
-    shown: Callable[[Path], str] = str,
     hooks: RunCallbacks = NO_CALLBACKS,
 ) -> bool:
     """Resume a run from its last intact checkpoint, or from step 1 if it has none.
@@ -58,7 +55,7 @@ def resume(
         changes: overrides by dotted key. Only ``steps``, execution settings (such as ``engine``) and ``network``,
             ``compute`` and ``overlap`` may change. The last three also recompute the completed steps' simulated times.
             ``mesh``, ``workload.batch`` and ``accumulate`` may change if the global batch size stays the same.
-        progress, ray_address, publish, shown, hooks: see :func:`simdist.runs.runner.run`.
+        progress, ray_address, hooks: see :func:`simdist.runs.runner.run`.
 
     Returns:
         False if the run had already finished, and True otherwise.
@@ -77,7 +74,7 @@ def resume(
         raise InputError(
             f"got {str(folder)!r}, the run of a launched script, whose state only the script can save; expected the "
             "run of a scenario. Use `simdist launch` with the script's own option to load its checkpoint, or start "
-            f"over with `{format_command('run', shown(folder))}`"
+            f"over with `{format_command('run', hooks.display_name(folder))}`"
         )
     sections = (*EXECUTION_SECTIONS, *TIMING_SECTIONS, "steps")
     for key in changes:
@@ -91,19 +88,12 @@ def resume(
         scenario = override(override(stored, find_bucket_order(read_yaml(folder / "scenario.yaml"))), changes)
         try:
             return resume_locked(
-                folder,
-                scenario,
-                progress=progress,
-                ray_address=ray_address,
-                publish=publish,
-                shown=shown,
-                hooks=hooks,
-                changes=changes,
+                folder, scenario, progress=progress, ray_address=ray_address, hooks=hooks, changes=changes
             )
         except KeyboardInterrupt as error:
             if error.args:  # the run has described what it saved
                 raise
-            command = format_resume_command(folder, scenario, shown, ray_address, hooks.track, changes)
+            command = format_resume_command(folder, scenario, hooks.display_name, ray_address, hooks.track, changes)
             raise KeyboardInterrupt(f"interrupted; `{command}` resumes the run") from None
 
 
@@ -137,8 +127,6 @@ def resume_locked(
     *,
     progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: PublishFn = lambda folder: None,
-    shown: Callable[[Path], str] = str,
     hooks: RunCallbacks = NO_CALLBACKS,
     changes: Mapping[str, Any] = {},
 ) -> bool:
@@ -193,9 +181,7 @@ def resume_locked(
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )
     recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated, changed_code=changed)
-    execute_run(
-        scenario, job, simulator, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
-    )
+    execute_run(scenario, job, simulator, recorder, progress, ray_address, hooks, changes=changes)
     return True
 
 

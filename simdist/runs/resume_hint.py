@@ -29,7 +29,8 @@ def format_resume_command(
     For a run that uses code defined in a notebook, which no other process has, the result is a Python call.
 
     Args:
-        shown, ray_address: see :func:`simdist.runs.runner.run`.
+        shown: returns the name to print for the run folder.
+        ray_address: see :func:`simdist.runs.runner.run`.
         track: the names of the run's experiment trackers.
         changes: the overrides of the current resume. The folder stores them only once the workers have started.
     """

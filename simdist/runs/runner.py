@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,8 +30,7 @@ from simdist.runs.driver import complete_run
 from simdist.runs.folder import create_run_folder
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
-from simdist.runs.resume_hint import format_resume_command
-from simdist.runs.session import PublishFn, Session
+from simdist.runs.session import Session
 from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.stacking import find_custom_methods
@@ -56,8 +54,6 @@ def run(
     out: Path | None = None,
     progress: bool | RunObserver = True,
     ray_address: str | None = None,
-    publish: PublishFn = lambda folder: None,
-    shown: Callable[[Path], str] = str,
     hooks: RunCallbacks = NO_CALLBACKS,
 ) -> Path:
     """Run a scenario and return its run folder.
@@ -66,8 +62,6 @@ def run(
         out: the folder to create. Defaults to ``runs/<name>``, with a numeric suffix if that exists.
         progress: whether to show a progress bar and a final summary, or an observer to receive progress instead.
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
-        publish: called with the run folder after each checkpoint and at the end, even if the run fails.
-        shown: function that returns the name to print for the run folder, such as the URL that it is uploaded to.
         hooks: callbacks and trackers. A callback may stop the run.
 
     Raises:
@@ -85,7 +79,7 @@ def run(
         # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
         environment = _describe_environment(scenario, job)
     with defer_signals(), create_run_folder(scenario, out, environment) as (recorder, roll_back):
-        return execute_run(scenario, job, simulator, recorder, progress, ray_address, publish, roll_back, shown, hooks)
+        return execute_run(scenario, job, simulator, recorder, progress, ray_address, hooks, roll_back)
 
 
 def execute_run(
@@ -95,17 +89,15 @@ def execute_run(
     recorder: Recorder,
     progress: bool | RunObserver,
     ray_address: str | None,
-    publish: PublishFn,
+    hooks: RunCallbacks,
     release_folder: Callable[[], None] = lambda: None,
-    shown: Callable[[Path], str] = str,
-    hooks: RunCallbacks = NO_CALLBACKS,
     changes: Mapping[str, Any] = {},
 ) -> Path:
     """Execute a run from its latest checkpoint and return its folder, whose lock the caller must hold.
 
     Args:
+        progress, ray_address, hooks: see :func:`run`.
         release_folder: called if the run fails validation or is interrupted before its first step.
-        shown, hooks: see :func:`run`.
         changes: the overrides with which the run is resumed.
 
     Raises:
@@ -114,18 +106,13 @@ def execute_run(
     """
     starting = "starting Ray and its actors" if scenario.engine.name == "ray" else "first step"
     with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
-        session = Session(scenario, job, simulator, recorder, bar if isinstance(progress, bool) else progress)
-        session.publish = partial(publish, recorder.folder)
-        session.display_name = shown
-        session.hooks = hooks
-        session.is_verbose = isinstance(session.progress, Progress) and session.progress.visible
+        observer = bar if isinstance(progress, bool) else progress
+        session = Session(scenario, job, simulator, recorder, observer, ray_address, hooks, changes)
         for note in job.notes:
             session.log(note)
         if ray_address is not None and scenario.engine.name != "ray":
             session.log(f"ray_address: has no effect with engine {scenario.engine.name!r}; set engine.name to 'ray'")
-            ray_address = None
-        options: dict[str, Any] = {"ray_address": ray_address, "track": hooks.track, "changes": changes}
-        session.resume_command = partial(format_resume_command, recorder.folder, scenario, **options)
+            session.ray_address = None
         stopping = "finishing the current step, then saving; interrupt again to stop at once"
         with (
             defer_signals(lambda name: session.log(f"{name}: {stopping}")),
@@ -133,13 +120,13 @@ def execute_run(
             save_on_failure(session, release_folder),
             trap_exit(ProgramError),  # user code, such as a custom topology, also runs in this process
         ):
-            summary = complete_run(session, ray_address)
+            summary = complete_run(session)
     raise_if_interrupted(_describe_late_interruption(session))
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free, stages=scenario.mesh.stages)
         if "saved_model" in summary:
-            bar.log(f"the model is saved in {shown(recorder.folder / summary['saved_model'])}")
-        bar.log(f"`{format_command('report', shown(recorder.folder))}` plots the results")
+            bar.log(f"the model is saved in {hooks.display_name(recorder.folder / summary['saved_model'])}")
+        bar.log(f"`{format_command('report', hooks.display_name(recorder.folder))}` plots the results")
     return recorder.folder
 
 
@@ -161,7 +148,7 @@ def _build_tracker_logger(session: Session) -> AsyncLogger:
     folder = session.recorder.folder
 
     def failed(tracker: str, reason: str) -> None:
-        shown = session.display_name(folder)
+        shown = session.hooks.display_name(folder)
         export = format_command("export", folder if shown == str(folder) else shown, "--to", tracker)
         session.log(f"warning: {tracker} failed ({reason}); the run is not affected, and `{export}` exports it later")
 
@@ -222,7 +209,7 @@ def _describe_late_interruption(session: Session) -> str:
 
 def _format_resume(session: Session) -> str:
     """Return the resume command, with the run's URL if the last checkpoint exists only there, else its folder."""
-    return session.resume_command(session.display_name if session.is_saved_only_at_url() else str)
+    return session.format_resume_command(session.hooks.display_name if session.is_saved_only_at_url() else str)
 
 
 def _describe_resume(session: Session) -> str:

@@ -15,10 +15,12 @@ from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismat
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, params_sha256
 from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
+from simdist.results.progress import Progress
 from simdist.runs.batch_split import count_micro_batches
-from simdist.runs.callbacks import NO_CALLBACKS
+from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.folder import summarize_run
 from simdist.runs.observers import RunObserver
+from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.runs.user_code import list_modified
 from simdist.tracking.async_logger import NULL_LOGGER
@@ -44,17 +46,24 @@ class Session:
         ledger, trace: the table of all collectives and messages with their bytes, and the Perfetto timeline.
         extra: additional entries for ``summary.json``.
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
-        publish: a hook that can upload the run folder. It runs after each checkpoint and after the final result.
-        display_name: maps the run folder's path to the name shown in messages.
-        resume_command: returns the shell command that resumes the run. Its argument formats the paths in the command.
         is_saved_only_at_url: returns whether the last checkpoint is complete only in remote storage, not locally.
+        ray_address: the Ray cluster on which to start the workers, if the run uses Ray.
         hooks: the user's callbacks.
+        changes: the overrides with which the run is resumed.
         tracker_logger: forwards the step metrics and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
     """
 
     def __init__(
-        self, scenario: Scenario, job: Job, simulator: StepSimulator, recorder: Recorder, progress: RunObserver
+        self,
+        scenario: Scenario,
+        job: Job,
+        simulator: StepSimulator,
+        recorder: Recorder,
+        progress: RunObserver,
+        ray_address: str | None,
+        hooks: RunCallbacks,
+        changes: Mapping[str, Any],
     ) -> None:
         self.scenario = scenario
         self.job = job
@@ -64,22 +73,17 @@ class Session:
         self.progress = progress
         self.extra: dict[str, Any] = {}
         self.last_saved: Callable[[], int] = lambda: 0
-        self.publish: Callable[[], None] = lambda: None
-        self.display_name: Callable[[Path], str] = str
-        self.resume_command: Callable[[Callable[[Path], str]], str] = lambda shown: ""
         self.is_saved_only_at_url: Callable[[], bool] = lambda: False
-        self.hooks = NO_CALLBACKS
+        self.ray_address = ray_address
+        self.hooks = hooks
+        self.changes = changes
         self.tracker_logger = NULL_LOGGER
         #: Whether this session has run a step, not counting steps restored from a checkpoint.
         self.has_stepped = False
         #: Whether the final results are written.
         self.is_complete = False
-        #: Whether lockstep workers share stacked tensors. None until the checkpoint to resume from is known.
-        self.stacked: bool | None = None
-        #: The workers that each Ray actor must stack to resume from that checkpoint, or None if any grouping is valid.
-        self.cohorts: list[range] | None = None
         #: Whether this run shows its own progress bar, in which case informational messages are logged too.
-        self.is_verbose = False
+        self.is_verbose = isinstance(progress, Progress) and progress.visible
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
         self._clear()
@@ -154,14 +158,20 @@ class Session:
         for warning in warnings:
             self.log(f"warning: {warning}")
 
-    def warn_about_head_loss(self, ray_address: str | None) -> None:
+    def format_resume_command(self, shown: Callable[[Path], str]) -> str:
+        """Return the shell command that resumes the run. ``shown`` formats the paths in the command."""
+        folder = self.recorder.folder
+        return format_resume_command(folder, self.scenario, shown, self.ray_address, self.hooks.track, self.changes)
+
+    def warn_about_head_loss(self) -> None:
         """On a remote Ray cluster, log once how to resume the run should the cluster's head node be lost."""
-        if ray_address in (None, "local") or self._warned_of_the_head:
+        if self.ray_address in (None, "local") or self._warned_of_the_head:
             return
         self._warned_of_the_head = True
+        command = self.format_resume_command(self.hooks.display_name)
         self.log(
-            f"if the cluster's head node is lost, this command exits; `{self.resume_command(self.display_name)}` "
-            "resumes the run on a new head node (update the address if it changes)"
+            f"if the cluster's head node is lost, this command exits; `{command}` resumes the run on a new head node "
+            "(update the address if it changes)"
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
@@ -236,7 +246,7 @@ class Session:
         self.recorder.write(self.ledger, summary, self.trace)
         self.is_complete = status in ("done", "stopped")
         self.tracker_logger.end(rows, summary)
-        self.publish()
+        self.hooks.publish(self.recorder.folder)
         return summary
 
     def _summarize_privacy(self) -> dict[str, Any]:

@@ -60,8 +60,6 @@ class FakeRuns:
         out: Path | None,
         progress: bool,
         ray_address: str | None,
-        publish: Callable[[Path], None] = lambda folder: None,
-        shown: Callable[[Path], str] = str,
         hooks: RunCallbacks = NO_CALLBACKS,
     ) -> Path:
         self.scenarios.append(scenario)

@@ -17,6 +17,7 @@ from simdist.machine import signals
 from simdist.results.io import recorder
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.runs import driver, resume, runner
+from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.event.record import EventRecord
 from simdist.runs.lockstep import record
 from simdist.runs.lockstep.record import LockstepRecord
@@ -193,9 +194,8 @@ def test_second_signal_is_not_deferred_unless_it_is_a_duplicate(window, state, b
 def test_second_signal_keeps_the_summary_of_a_finished_run(before_call, monkeypatch):
     monkeypatch.setattr(signals, "DUPLICATE_SIGNAL_SECONDS", 0)
     before_call(LockstepRecord, "add", STEPS)
-    interrupt(
-        runner.run, make_scenario(), Path("run"), publish=lambda run: (run / "summary.json").exists() and terminate()
-    )
+    hooks = RunCallbacks(publish=lambda run: (run / "summary.json").exists() and terminate())
+    interrupt(runner.run, make_scenario(), Path("run"), hooks=hooks)
     assert read_state() == ("done", STEPS)
 
 

@@ -147,20 +147,20 @@ def run(
         if ray_address is not None and (name := resolved.engine.name) != "ray":
             raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")
         with open_run(out, print_notice, resumes=resumes, parts=ray_address is None) as place:
-            options: dict[str, Any] = {
-                "progress": not quiet,
-                "ray_address": ray_address,
-                "publish": place.publish,
-                "shown": place.display,
-                "hooks": RunCallbacks(track=track or (), on_accepted=place.begin_writing),
-            }
+            hooks = RunCallbacks(
+                track=track or (), on_accepted=place.begin_writing, publish=place.publish, display_name=place.display
+            )
             if resumes:
                 from simdist.runs.resume import start_or_resume
 
                 folder = place.local_folder
-                has_trained = start_or_resume(resolved, folder, **options)
+                has_trained = start_or_resume(
+                    resolved, folder, progress=not quiet, ray_address=ray_address, hooks=hooks
+                )
             else:
-                folder = runner.run(resolved, out=place.folder, **options)
+                folder = runner.run(
+                    resolved, out=place.folder, progress=not quiet, ray_address=ray_address, hooks=hooks
+                )
                 has_trained = True
             result = _read_result(folder, place.display(folder))
     typer.echo(f"{'Run folder' if has_trained else 'Already finished, nothing to do'}: {place.display(folder)}")
@@ -194,15 +194,11 @@ def resume(
         open_results(run, print_notice, checkpoints=True, parts=ray_address is None) as place,
         block_bundled_imports(place.local_folder, trusted=trust),
     ):
-        resumed = resume_run(
-            place.local_folder,
-            parse_set(collect_overrides(changes, engine)),
-            progress=not quiet,
-            ray_address=ray_address,
-            publish=place.publish,
-            shown=place.display,
-            hooks=RunCallbacks(track=track or (), on_accepted=place.begin_writing),
+        overrides = parse_set(collect_overrides(changes, engine))
+        hooks = RunCallbacks(
+            track=track or (), on_accepted=place.begin_writing, publish=place.publish, display_name=place.display
         )
+        resumed = resume_run(place.local_folder, overrides, progress=not quiet, ray_address=ray_address, hooks=hooks)
         result = _read_result(place.local_folder, run)
     typer.echo(f"Run folder: {run}" if resumed else f"Already finished, nothing to do: {run}")
     return result

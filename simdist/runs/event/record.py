@@ -56,13 +56,13 @@ class EventRecord:
         program: the log of all worker requests.
     """
 
-    def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
+    def __init__(self, session: Session, resources: ExitStack) -> None:
         self.session = session
-        self._ray_address = ray_address
         self._resources = resources
         scenario = session.scenario
         share_cpus = bool(session.extra.get("recoveries"))
-        self.engine = resources.enter_context(build_event_engine(scenario, session.job, ray_address, share_cpus))
+        engine = build_event_engine(scenario, session.job, session.ray_address, share_cpus)
+        self.engine = resources.enter_context(engine)
         self._ranks = RankMonitor(session.log)
         self.program = EventLog(scenario.workers)
         #: The bytes and rows of steps that ended while a checkpoint was restored. None once the session has them all.
@@ -152,7 +152,7 @@ class EventRecord:
             if last - snapshot.frontier > 2 * SNAPSHOT_EVERY:
                 session.log(f"repeating steps {snapshot.frontier} to {last} for the final model, as workers ran ahead")
             self._resources.close()
-            self.engine = build_event_engine(scenario, session.job, self._ray_address)
+            self.engine = build_event_engine(scenario, session.job, session.ray_address)
             return run_to_boundary(self.engine, scenario.mesh.shape, snapshot, last), peak
         except (ProgramError, DeadlockError) as error:
             session.log(f"warning: there is no final model, as the workers cannot end after step {self.step}: {error}")

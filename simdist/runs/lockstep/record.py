@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 class LockstepRecord:
     """Runs the steps of a synchronous run and records each step's metrics, bytes sent and simulated time.
 
-    The constructor starts the workers, on the Ray cluster at ``ray_address`` if they use Ray. Closing the exit stack
+    The constructor starts the workers, grouped so that they can resume from ``checkpoint``. Closing the exit stack
     ``resources`` stops them.
     """
 
-    def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
+    def __init__(self, session: Session, resources: ExitStack, checkpoint: Checkpoint | None) -> None:
         self.session = session
         # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
         share_cpus = bool(session.extra.get("recoveries"))
-        engine = build_engine(session.scenario, session.job, ray_address, share_cpus, session.stacked, session.cohorts)
+        engine = build_engine(session.scenario, session.job, session.ray_address, share_cpus, checkpoint)
         self.engine = resources.enter_context(engine)
         self._ranks = RankMonitor(session.log)
         self.clock = LockstepClock(session.step_simulator)

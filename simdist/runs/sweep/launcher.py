@@ -8,6 +8,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.parallel import count_required_cpus, make_parallel_launcher
 from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher
@@ -32,7 +33,7 @@ def open_launcher(
         scenarios: the scenarios of the points.
         parallel: the maximum number of concurrent points. Defaults to one locally, or to the cluster's capacity.
         ray_address: address of a Ray cluster to run on.
-        publish: see :func:`simdist.runs.runner.run`. Applies only to points that run in this process.
+        publish: see :class:`simdist.runs.callbacks.RunCallbacks`. Applies only to points that run in this process.
         rule: an early-stopping rule, which must be importable on the cluster's nodes.
 
     Raises:
@@ -50,8 +51,9 @@ def open_launcher(
             runner.run, resume.resume_locked, at_once=parallel, ray_address=ray_address, rule=rule
         )
     else:
-        run = partial(runner.run, publish=publish)
-        launch = make_sequential_launcher(run, partial(resume.resume_locked, publish=publish), rule=rule)
+        hooks = RunCallbacks(publish=publish)
+        run = partial(runner.run, hooks=hooks)
+        launch = make_sequential_launcher(run, partial(resume.resume_locked, hooks=hooks), rule=rule)
     with ExitStack() as stack:
 
         @cache
