@@ -88,16 +88,7 @@ def tune(
         ).methods
         with choose_output_folder(out, f"{base.name}-tuning") as folder, open_progress_board(progress) as board:
             publish = Exporter(track, board.warn_once)
-            run_tuning(
-                base,
-                method_overrides,
-                settings,
-                folder,
-                parallel=parallel,
-                ray_address=ray_address,
-                board=board,
-                publish=publish,
-            )
+            run_tuning(base, method_overrides, settings, folder, parallel, ray_address, board=board, publish=publish)
     [result] = read_tunings([folder])
     rows = [
         {"method": label, **trial.changes, "loss": loss, "seeds": len(trial.seeds), "chosen": chosen}
@@ -141,7 +132,6 @@ def study(
         InputError: if the study is invalid. Nothing has been trained in that case.
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
-    from simdist.studies.preflight import format_estimate
     from simdist.studies.study import get_run_folder, run_study
     from simdist.tracking.exporter import Exporter
 
@@ -157,14 +147,6 @@ def study(
         resolved = override_study(resolved, {}, placement, networks)
         publish = Exporter(track, board.warn_once)
         with choose_output_folder(existing_folder if out is None else out, resolved.name) as folder:
-            outcomes = run_study(
-                resolved,
-                folder,
-                parallel=parallel,
-                ray_address=ray_address,
-                board=board,
-                publish=publish,
-                begins=lambda estimate: board.print_line(format_estimate(estimate, len(resolved.methods), parallel)),
-            )
+            outcomes = run_study(resolved, folder, parallel, ray_address, board=board, publish=publish)
     records = [read_run(get_run_folder(resolved, folder) / outcome.point.name) for outcome in outcomes]
     return Study([Run(record, asked=True, retime=resolved.networks) for record in records])

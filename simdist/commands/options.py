@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple
 
 import typer
 from typer.core import TyperCommand
@@ -31,6 +31,26 @@ class GroupedCommand(TyperCommand):
         for title, rows in {**sections, "Other options": [*records.values()]}.items():
             with formatter.section(title):
                 formatter.write_dl(rows)
+
+
+class SweepOptions(NamedTuple):
+    """The options of the commands that train several runs.
+
+    Attributes:
+        parallel: maximum number of concurrent runs; defaults to one, or to the capacity of a cluster.
+        ray_address: address of a Ray cluster to run on.
+        track: experiment trackers that receive each finished run.
+        quiet: whether to hide the progress bars.
+        as_json: whether to write progress to stderr instead of stdout.
+        verbose: whether to print detailed tables too, and in a study a line for every run.
+    """
+
+    parallel: int | None
+    ray_address: str | None
+    track: Sequence[str]
+    quiet: bool
+    as_json: bool
+    verbose: bool = False
 
 
 def example(*commands: str) -> str:

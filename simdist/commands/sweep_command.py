@@ -8,6 +8,7 @@ from typing import Any
 
 from rich.console import Console
 
+from simdist.commands.options import SweepOptions
 from simdist.errors import InputError, RunError
 from simdist.machine.terminal import get_width, print_notice, wrap
 from simdist.results.io.run_reader import read_run
@@ -28,30 +29,14 @@ from simdist.units import format_size, format_time
 
 
 def sweep_command(
-    sweep: Sweep,
-    out: str | None,
-    *,
-    parallel: int | None,
-    ray_address: str | None,
-    track: Sequence[str] = (),
-    progress: bool,
-    apart: bool = False,
-    retime: Mapping[str, list[Any]] = {},
-    report: bool = False,
-    verbose: bool = False,
+    sweep: Sweep, out: str | None, options: SweepOptions, *, retime: Mapping[str, list[Any]], report: bool
 ) -> dict[str, Any]:
     """Run a sweep, print its results, and return each run's summary along with the report's data, if any.
 
     Args:
         out: a folder or URL; defaults to ``runs/NAME``.
-        parallel: maximum number of concurrent runs; defaults to one, or to the capacity of a cluster.
-        ray_address: address of a Ray cluster to run on.
-        track: experiment trackers that receive each finished run.
-        progress: whether to show progress bars.
-        apart: whether to write progress to stderr instead of stdout.
         retime: network, compute or overlap keys, and the values under which to re-simulate every run's timing.
         report: whether to write the report and print its summary in place of the table of runs.
-        verbose: whether to print detailed tables too.
 
     Raises:
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
@@ -63,10 +48,10 @@ def sweep_command(
     out = out if out is not None else str(Path("runs") / sweep.name)
     with open_output(out, "sweep", print_notice) as place:
         with (
-            open_launcher(scenarios, parallel=parallel, ray_address=ray_address, publish=place.publish) as carry_out,
-            SweepProgress(progress, apart=apart) as board,
+            open_launcher(scenarios, options.parallel, options.ray_address, publish=place.publish) as carry_out,
+            SweepProgress(not options.quiet, apart=options.as_json) as board,
         ):
-            export = Exporter(track, board.warn_once)
+            export = Exporter(options.track, board.warn_once)
 
             def publish(path: Path) -> None:
                 export(path)
@@ -77,8 +62,8 @@ def sweep_command(
                 board.print_line(f"Training {sweep.name} (runs: {len(points)}, engine: {engines})")
             outcomes = runner.run_sweep(sweep, place.local_folder, carry_out, board=board, publish=publish)
         failed = [outcome for outcome in outcomes if outcome.status == "failed"]
-        if failed or verbose or not report:
-            print_sweep_table(outcomes, place.local_folder, verbose=verbose)
+        if failed or options.verbose or not report:
+            print_sweep_table(outcomes, place.local_folder, verbose=options.verbose)
             print(f"Sweep folder: {place.display(place.local_folder)}")
         if failed:
             named = format_failures(failed)
@@ -105,7 +90,7 @@ def sweep_command(
             board.print_line("" if retime else "Writing the report\n")
             trusted = [scenario.to_dict() for scenario in scenarios]
             data = report_command(
-                [place.local_folder], None, shown=place.display, verbose=verbose, trusted=trusted, retime=retime
+                [place.local_folder], None, shown=place.display, verbose=options.verbose, trusted=trusted, retime=retime
             )
             return {**data, **result}
     return result

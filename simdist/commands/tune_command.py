@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
+from simdist.commands.options import SweepOptions
 from simdist.errors import InputError, format_command
 from simdist.results.io.schemas import read_json
 from simdist.results.io.tuning_file import TuningFile
@@ -24,23 +25,13 @@ from simdist.tracking.exporter import Exporter
 
 
 def tune_command(
-    found: Scenario | Sweep,
-    settings: Mapping[str, Any],
-    out: Path | None,
-    *,
-    parallel: int | None,
-    ray_address: str | None,
-    track: Sequence[str] | None,
-    progress: bool,
-    apart: bool,
+    found: Scenario | Sweep, settings: Mapping[str, Any], out: Path | None, options: SweepOptions
 ) -> dict[str, Any]:
     """Tune a scenario or each method of a sweep, print the trials, and return the contents of ``tuning.json``.
 
     Args:
         settings: the fields of :class:`simdist.studies.settings.TuningSettings`.
         out: folder for the trials. Defaults to ``runs/NAME-tuning``.
-        parallel, ray_address, track, progress: see :func:`simdist.commands.sweep_command.sweep_command`.
-        apart: whether to write progress to stderr instead of stdout.
 
     Raises:
         InputError: if the settings are invalid. Nothing has run in that case.
@@ -55,10 +46,10 @@ def tune_command(
         (found.base, found.methods) if isinstance(found, Sweep) else (found, {found.label or found.name: {}})
     )
     folder = out or Path("runs") / f"{found.name}-tuning"
-    with SweepProgress(progress, apart=apart) as board:
-        publish = Exporter(track or (), board.warn_once)
+    with SweepProgress(not options.quiet, apart=options.as_json) as board:
+        publish = Exporter(options.track, board.warn_once)
         tuned = run_tuning(
-            base, methods, tuning, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
+            base, methods, tuning, folder, options.parallel, options.ray_address, board=board, publish=publish
         )
     searches = {candidate.label: candidate.search for candidate in tuned if candidate.search is not None}
     chosen = {label: search.result.chosen for label, search in searches.items() if search.result is not None}

@@ -38,13 +38,6 @@ class StudyEstimate:
     seconds: tuple[float, float]
 
 
-def add_estimates(estimates: Sequence[StudyEstimate]) -> StudyEstimate:
-    """Return the cost of running several studies."""
-    fewest, most = map(sum, zip(*(estimate.runs for estimate in estimates), strict=True))
-    shortest, longest = map(sum, zip(*(estimate.seconds for estimate in estimates), strict=True))
-    return StudyEstimate((fewest, most), (shortest, longest))
-
-
 def format_estimate(estimate: StudyEstimate, methods: int, parallel: int | None) -> str:
     """Return the line that announces the runs of a study and their duration, ``parallel`` at a time."""
     runs = " to ".join(dict.fromkeys(map(str, estimate.runs)))

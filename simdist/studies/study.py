@@ -44,7 +44,7 @@ from simdist.scenario import Scenario, Sweep
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.early_stopping import DivergenceStopper
 from simdist.studies.loading import STUDY_FILE
-from simdist.studies.preflight import StudyEstimate, add_estimates, rehearse
+from simdist.studies.preflight import format_estimate, rehearse
 from simdist.studies.rung_folders import check_removed_rungs, continue_tuning, list_plain_results, move_plain_results
 from simdist.studies.rungs import expand_rungs, find_previous_rung
 from simdist.studies.settings import StudySettings, TuningSettings
@@ -58,21 +58,19 @@ from simdist.studies.validation import check_study
 def run_study(
     study: StudySettings,
     out: Path,
-    *,
     parallel: int | None = None,
     ray_address: str | None = None,
+    *,
     board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
-    begins: Callable[[StudyEstimate], None] = lambda outlook: None,
 ) -> list[PointOutcome]:
     """Run a study and save its results in ``out``, ready for a report.
 
     Args:
         out: a new folder, or an existing study folder to resume.
         parallel, ray_address: see :func:`simdist.runs.sweep.launcher.open_launcher`.
-        board: receives progress updates.
+        board: receives progress updates, and the cost estimate of a new study or of its new rungs.
         publish: called with the folder of each finished run, including trials.
-        begins: called with the cost estimate of a new study or of its new rungs, after validation.
 
     Returns:
         The outcomes of the final runs, whose names are relative to :func:`get_run_folder`.
@@ -93,7 +91,8 @@ def run_study(
         # A study that had no rungs before has the results of its base rung at the top.
         moved = [out / RUNGS_FOLDER / rung.name for rung in rungs if rung.is_base and list_plain_results(out)]
         if new := [folder for folder in studies if folder not in moved and is_vacant(folder)]:
-            begins(add_estimates([rehearse(studies[folder], methods[folder]) for folder in new]))
+            estimate = rehearse(study, [method for folder in new for method in methods[folder]])
+            board.print_line(format_estimate(estimate, len(study.methods), parallel))
         claim = stack.enter_context(claim_folder(out, "study", several=True))
         # Check under the lock: another study may have written here during the dry run.
         check_removed_rungs(rungs, out)
@@ -188,9 +187,9 @@ def run_tuning(
     methods: Mapping[str, Mapping[str, Any]],
     tuning: TuningSettings,
     out: Path,
-    *,
     parallel: int | None = None,
     ray_address: str | None = None,
+    *,
     board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
 ) -> list[Candidate]:

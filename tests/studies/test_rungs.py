@@ -167,11 +167,12 @@ def read_trials(folder):
     return [trial["changes"]["optimizer.lr"] for trial in tuned["trials"]], tuned["chosen"]["optimizer.lr"]
 
 
-def test_rungs_continue_the_tuning_and_reuse_each_other(tmp_path):
+def test_rungs_continue_the_tuning_and_reuse_each_other(tmp_path, monkeypatch):
     def run(rows):
         trained = []
         estimates = []
-        execution.run_study(make_tuned_study(rows), tmp_path, publish=trained.append, begins=estimates.append)
+        monkeypatch.setattr(execution, "format_estimate", lambda estimate, *_: estimates.append(estimate))
+        execution.run_study(make_tuned_study(rows), tmp_path, publish=trained.append)
         return {path.relative_to(tmp_path).parts[:2] for path in trained if path.is_dir()}, estimates
 
     run([])

@@ -163,9 +163,10 @@ def test_what_would_fail_is_refused_before_anything_is_trained(
 
 
 @pytest.mark.slow
-def test_a_new_study_says_what_it_takes(tmp_path: Path) -> None:
+def test_a_new_study_says_what_it_takes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told = []
-    run_study(study(), tmp_path / "out", begins=told.append)
+    monkeypatch.setattr("simdist.studies.study.format_estimate", lambda estimate, *_: told.append(estimate))
+    run_study(study(), tmp_path / "out")
     (outlook,) = told
     assert outlook.runs == (2 * (2 + 2), 2 * (24 + 2))
     assert 0 < outlook.seconds[0] < outlook.seconds[1] < 60

@@ -30,6 +30,7 @@ from simdist.commands.options import (
     TRACK,
     TRUST,
     VERBOSE,
+    SweepOptions,
     collect_overrides,
     example,
     parse_sites,
@@ -76,18 +77,9 @@ def demo(
 
     file = find_examples() / "bandwidth_vs_convergence.py"
     script = load_file(file)
-    return sweep_command(
-        load_sweep(str(file), collect_overrides(changes, engine), over or []),
-        out or script.choose_folder(),
-        parallel=parallel,
-        ray_address=ray_address,
-        track=track or (),
-        progress=not quiet,
-        apart=as_json,
-        retime=script.NETWORKS,
-        report=True,
-        verbose=verbose,
-    )
+    resolved = load_sweep(str(file), collect_overrides(changes, engine), over or [])
+    execution = SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
+    return sweep_command(resolved, out or script.choose_folder(), execution, retime=script.NETWORKS, report=True)
 
 
 @app.command(epilog=example("simdist run scenario.py --set optimizer.lr=0.01 --out runs/first"))
@@ -244,18 +236,8 @@ def sweep(
     networks = parse_over(retime or [], "--retime")
     with _open_source(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         resolved = load_sweep(scenario, overrides, over or [], placement.place_sweep)
-        return sweep_command(
-            resolved,
-            out,
-            parallel=parallel,
-            ray_address=ray_address,
-            track=track or (),
-            progress=not quiet,
-            apart=as_json,
-            retime=networks,
-            report=report,
-            verbose=verbose,
-        )
+        execution = SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
+        return sweep_command(resolved, out, execution, retime=networks, report=report)
 
 
 @app.command(epilog=example("simdist tune scenario.py --over optimizer.lr=0.003,0.01,0.03"))
@@ -289,16 +271,9 @@ def tune(
 
     overrides = collect_overrides(changes, engine)
     with _open_source(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
-        return tune_command(
-            load(scenario, overrides),
-            {"over": parse_over(over or []), "seeds": seeds.split(","), "trials": trials, "metric": metric},
-            out,
-            parallel=parallel,
-            ray_address=ray_address,
-            track=track,
-            progress=not quiet,
-            apart=as_json,
-        )
+        found = load(scenario, overrides)
+        settings = {"over": parse_over(over or []), "seeds": seeds.split(","), "trials": trials, "metric": metric}
+        return tune_command(found, settings, out, SweepOptions(parallel, ray_address, track or (), quiet, as_json))
 
 
 @app.command(epilog=example("simdist study scenarios/codecs_study.py --quick"))
@@ -347,14 +322,7 @@ def study(
         resolved = override_study(load_study(file, quick=quick), overrides, placement, networks)
         folder = out or find_study_folder(file, quick=quick)
         return study_command(
-            resolved,
-            folder,
-            parallel=parallel,
-            ray_address=ray_address,
-            track=track,
-            progress=not quiet,
-            apart=as_json,
-            verbose=verbose,
+            resolved, folder, SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
         )
 
 

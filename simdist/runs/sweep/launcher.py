@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 @contextmanager
 def open_launcher(
     scenarios: Sequence[Scenario],
-    *,
     parallel: int | None = None,
     ray_address: str | None = None,
+    *,
     publish: PublishFn = lambda folder: None,
     rule: EarlyStoppingRule | None = None,
 ) -> Iterator[Launcher]:

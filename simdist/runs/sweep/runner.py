@@ -233,8 +233,6 @@ def run_sweep(
     *,
     board: SweepObserver | None = None,
     publish: Callable[[Path], None] = lambda path: None,
-    or_diverged: bool = False,
-    points: Sequence[Point] | None = None,
 ) -> list[PointOutcome]:
     """Run each unfinished point of a sweep in its own folder under ``out``. A failed point does not stop the rest.
 
@@ -245,8 +243,6 @@ def run_sweep(
             (:mod:`simdist.runs.sweep.parallel`).
         board: the progress observer.
         publish: called with ``sweep.yaml`` once it is written, and with each point's folder after its run.
-        or_diverged: see :func:`is_point_finished`.
-        points: the points to run, if they extend the sweep's grid.
 
     Returns:
         the outcome of each point, in order.
@@ -255,7 +251,7 @@ def run_sweep(
         InputError: if a combination is invalid, ``out`` is not a sweep folder, or a point's folder has other results.
     """
     board = board or SweepObserver()
-    with open_sweep(sweep, out, board, publish, or_diverged=or_diverged, points=points) as (all_points, ready, ended):
+    with open_sweep(sweep, out, board, publish) as (all_points, ready, ended):
         return run_points(all_points, ready, out, carry_out, board, ended)
 
 
@@ -266,10 +262,15 @@ def open_sweep(
     board: SweepObserver,
     publish: Callable[[Path], None],
     *,
-    or_diverged: bool,
-    points: Sequence[Point] | None,
+    or_diverged: bool = False,
+    points: Sequence[Point] | None = None,
 ) -> Iterator[tuple[list[Point], set[str], Callable[[Path], None]]]:
-    """Lock and prepare a sweep's folder, and review its runs afterward. The arguments are those of :func:`run_sweep`.
+    """Lock and prepare a sweep's folder, and review its runs afterward.
+
+    Args:
+        sweep, out, board, publish: see :func:`run_sweep`.
+        or_diverged: see :func:`is_point_finished`.
+        points: the points to run, if they extend the sweep's grid.
 
     Yields:
         The arguments ``all_points``, ``ready`` and ``ended`` of :func:`run_points`.
