@@ -5,7 +5,7 @@ Every run returns a :class:`Run`, so the code that compares or draws runs is imp
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from html import escape
@@ -356,9 +356,6 @@ class Study(Sequence[Run]):
 
     def __len__(self) -> int:
         return len(self._runs)
-
-    def __iter__(self) -> Iterator[Run]:
-        return iter(self._runs)
 
     def __repr__(self) -> str:
         methods = dict.fromkeys(mark["method"] for mark in self._identifiers)

@@ -87,6 +87,7 @@ def run(
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
     networks = normalize_grid(retime or {}, "retime")
+    models: list[dict[str, Tensor]] = []
     with api_call_context("run", scenario, [changes, networks], trust):
         if not isinstance(scenario, Scenario) and (launch := load_launch(scenario, {})) is not None:
             for name, value in (("steps", steps), ("on_step", on_step)):
@@ -95,23 +96,18 @@ def run(
                         f"{name}: got {value!r} for a launched script, which runs its own loop; expected None"
                     )
             launch = placement.place(launch, changes)
-            return _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track, networks)
-        base = (
-            scenario if isinstance(scenario, Scenario) else keep_stored_padding(load_scenario(str(scenario)), scenario)
-        )
-        resolved = placement.place(base, changes)
-        check_retiming(resolved, networks)
-        from simdist.runs import runner
+            count_networks([launch], networks)
+            folder = _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track)
+        else:
+            if not isinstance(scenario, Scenario):
+                scenario = keep_stored_padding(load_scenario(str(scenario)), scenario)
+            resolved = placement.place(scenario, changes)
+            check_retiming(resolved, networks)
+            from simdist.runs import runner
 
-        models: list[dict[str, Tensor]] = []
-        with Progress(resolved.name, resolved.steps, progress) as bar:
-            folder = runner.run(
-                resolved,
-                to_output_folder(out),
-                bar,
-                ray_address=ray_address,
-                hooks=RunCallbacks(on_step, models.append, track),
-            )
+            with Progress(resolved.name, resolved.steps, progress) as bar:
+                hooks = RunCallbacks(on_step, models.append, track)
+                folder = runner.run(resolved, to_output_folder(out), bar, ray_address, hooks)
         if networks:
             from simdist.runs.retime.runner import retime_run
 
@@ -120,26 +116,17 @@ def run(
 
 
 def _repeat_launch(
-    source: StrPath,
-    settings: LaunchSettings,
-    out: Path | None,
-    ray_address: str | None,
-    track: str | Sequence[str],
-    networks: Mapping[str, list[Any]],
-) -> Run:
+    source: StrPath, settings: LaunchSettings, out: Path | None, ray_address: str | None, track: str | Sequence[str]
+) -> Path:
     from simdist.launcher.driver.execution import launch_script
     from simdist.runs.relaunch import check_relaunch
-    from simdist.runs.retime.runner import retime_run
     from simdist.tracking.exporter import Exporter
 
-    count_networks([settings], networks)
     check_relaunch(source, settings, print_notice)
     export = Exporter(track, lambda run, warning: print_notice(warning))
     folder = launch_script(settings, out, ray_address=ray_address, log=print_notice)
     export(folder)
-    if networks:
-        retime_run(folder, networks)
-    return Run(read_run(folder), None, asked=True, retime=networks)
+    return folder
 
 
 def resume(

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from rich.console import Console
 
+from simdist.commands.output import format_optional
 from simdist.errors import InputError
 from simdist.results.compare.loss_metrics import lacks_loss
 from simdist.results.compare.timings import mean_step_seconds
@@ -102,7 +103,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     if settings:
         print("\nSettings that differ")
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
-            ({"key": key, "A": _format_setting(a), "B": _format_setting(b)}, {}) for key, (a, b) in settings.items()
+            ({"key": key, "A": format_optional(a), "B": format_optional(b)}, {}) for key, (a, b) in settings.items()
         ]
         console.print(*build_sweep_tables(texts, console.width))
     else:
@@ -207,7 +208,7 @@ def _describe_losses(first_difference: int | None, first: Run, second: Run) -> s
 
 
 def _row(title: str, pair: tuple[Any, Any], write: Callable[[Any], str]) -> tuple[dict[str, str], dict[str, str]]:
-    texts = ["-" if value is None else write(value) for value in pair]
+    texts = [format_optional(value, write) for value in pair]
     both = None not in pair
     # Losses have no natural zero, so show a difference instead of a ratio.
     change = f"{pair[1] - pair[0]:+.4f}" if both and title.endswith("loss") else _format_change(*pair)
@@ -227,7 +228,3 @@ def _format_change(a: float | None, b: float | None) -> str:
     if a <= 0 or b < 0 or not math.isfinite(b / a):
         return ""
     return f"x {b / a:.3g}" if b / a > 3 else f"{100 * (b / a - 1):+.3g} %"
-
-
-def _format_setting(value: Any) -> str:
-    return "-" if value is None else str(value)

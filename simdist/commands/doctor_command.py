@@ -11,10 +11,13 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from simdist.commands.gpu_report import report_checks
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import count_cores, machine_memory
 from simdist.machine.tempdirs import locked_tempdir
+from simdist.results.io.environment import find_version
 from simdist.results.io.run_reader import read_run
 from simdist.runs import runner
 from simdist.runs.builders import build_task
@@ -83,12 +86,12 @@ def _checks() -> Iterator[tuple[str, str, str]]:
     yield "simdist", f"{package['Version']} in {INSTALL_ROOT / 'simdist'}", ""
     needed, extras = _requirements()
     for name, range_ in needed.items():
-        version = _version(name)
+        version = find_version(name)
         satisfied = version is not None and _satisfies(version, range_)
         if not satisfied or name in ("torch", "ray"):
             yield name, version or "missing", "" if satisfied else f"{name}: pip install '{name}{range_}'"
     for extra, names in extras.items():
-        missing = [name for name in names if _version(name) is None]
+        missing = [name for name in names if find_version(name) is None]
         yield f"extra {extra}", f"not installed: pip install {' '.join(missing)}" if missing else "installed", ""
     yield "cores", str(count_cores()), ""
     yield "memory", f"{machine_memory() / 1e9:.1f} GB", ""
@@ -113,13 +116,6 @@ def _requirements() -> tuple[dict[str, str], dict[str, list[str]]]:
     return needed, extras
 
 
-def _version(package: str) -> str | None:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return None
-
-
 def _satisfies(version: str, range_: str) -> bool:
     from packaging.specifiers import SpecifierSet
 
@@ -127,8 +123,6 @@ def _satisfies(version: str, range_: str) -> bool:
 
 
 def _gpu() -> str:
-    import torch
-
     if not torch.cuda.is_available():
         return "none available to torch; simdist does not need one"
     device = torch.cuda.get_device_properties(0)

@@ -56,6 +56,11 @@ def handle_output(command: F) -> F:
     return cast(F, wrapped)
 
 
+def format_optional(value: Any, formatter: Callable[[Any], str] = str) -> str:
+    """Format a value for a table, or None as a dash."""
+    return "-" if value is None else formatter(value)
+
+
 def as_json(data: Any) -> str:
     """Serialize plain data, NumPy scalars and paths as JSON. NaN and infinity become null.
 

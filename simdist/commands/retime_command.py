@@ -8,6 +8,7 @@ from typing import Any
 
 from rich.console import Console
 
+from simdist.commands.output import format_optional
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.labels import join_words
@@ -121,11 +122,11 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
         numbers = {
             "simulated": format_time(seconds),
             **({} if summary.get("step_seconds") is None else {"step": format_time(summary["step_seconds"])}),
-            **{title: _format_bytes(sizes.get(key)) for key, title in links.items()},
-            "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
-            "total bytes": _format_bytes(sent),
+            **{title: format_optional(sizes.get(key), format_size) for key, title in links.items()},
+            "slow-link bytes": format_optional(summary["bottleneck_bytes_per_step"], format_size),
+            "total bytes": format_optional(sent, format_size),
             **{
-                title: "-" if (duration := summary[f"{column}_per_step"]) is None else _format_seconds(duration)
+                title: format_optional(summary[f"{column}_per_step"], _format_seconds)
                 for title, column in zip(("compute", "exposed", "hidden"), STEP_TIME_COLUMNS, strict=True)
             },
         }
@@ -136,10 +137,6 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
 def _format_seconds(seconds: float) -> str:
     """Format a difference of clock readings, whose rounding error would otherwise appear as a tiny duration."""
     return format_time(seconds if seconds >= 1e-15 else 0.0)
-
-
-def _format_bytes(size: float | None) -> str:
-    return "-" if size is None else format_size(size)
 
 
 def _rows_by_run(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) -> Sequence[tuple[RowTexts, RowTexts]]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
 from simdist.commands.options import SweepOptions
+from simdist.commands.output import format_optional
 from simdist.errors import InputError, RunError
 from simdist.machine.terminal import get_width, print_notice, wrap
 from simdist.results.io.run_reader import read_run
@@ -110,22 +111,22 @@ def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose
         summary = outcome.summary
         sent, steps = summary.get("sent_bytes_total"), summary.get("steps")
         results = {
-            "slow-link bytes": _format(_read_slow_link_bytes(outcome, folder), _format_bytes),
-            "total bytes": _format(sent / steps if steps and sent is not None else None, _format_bytes),
-            "train loss": _format(summary.get("final_train_loss"), "{:.4f}".format),
-            "val loss": _format(summary.get("final_val_loss"), "{:.4f}".format),
-            "simulated": _format(summary.get("simulated_seconds"), format_time),
+            "slow-link bytes": format_optional(_read_slow_link_bytes(outcome, folder), _format_bytes),
+            "total bytes": format_optional(sent / steps if steps and sent is not None else None, _format_bytes),
+            "train loss": format_optional(summary.get("final_train_loss"), "{:.4f}".format),
+            "val loss": format_optional(summary.get("final_val_loss"), "{:.4f}".format),
+            "simulated": format_optional(summary.get("simulated_seconds"), format_time),
         }
         for name in detection:
-            results[name.removeprefix("detection_")] = _format(summary.get(name), "{:.0%}".format)
+            results[name.removeprefix("detection_")] = format_optional(summary.get(name), "{:.0%}".format)
         if has_graphs:
-            results["spectral gap"] = _format(summary.get("spectral_gap"), "{:.3g}".format)
-            results["consensus distance"] = _format(summary.get("final_replica_drift"), "{:.3g}".format)
+            results["spectral gap"] = format_optional(summary.get("spectral_gap"), "{:.3g}".format)
+            results["consensus distance"] = format_optional(summary.get("final_replica_drift"), "{:.3g}".format)
         if private:
-            results["epsilon"] = _format(summary.get("privacy", {}).get("epsilon"), format_epsilon)
+            results["epsilon"] = format_optional(summary.get("privacy", {}).get("epsilon"), format_epsilon)
         if verbose:
-            results["wall"] = _format(summary.get("wall_seconds"), format_time)
-            results["sent in all steps"] = _format(sent, _format_bytes)
+            results["wall"] = format_optional(summary.get("wall_seconds"), format_time)
+            results["sent in all steps"] = format_optional(sent, _format_bytes)
         if show_status:
             results["status"] = outcome.status
         rows.append(({title: texts[index] for title, texts in columns.items()}, results))
@@ -146,7 +147,3 @@ def _read_slow_link_bytes(outcome: PointOutcome, folder: Path) -> float | None:
 
 def _format_bytes(size: float) -> str:
     return format_size(size, digits=4)
-
-
-def _format(value: float | None, formatter: Callable[[float], str]) -> str:
-    return "-" if value is None else formatter(value)

@@ -290,7 +290,11 @@ class RunCheckpointer:
         is_equal = all(now[key] == checkpoint.scenario.get(key) for key in TIMING_SECTIONS)
         is_reordered = "network.regions" in diff_configs(checkpoint.scenario, now)
         if is_equal and not is_reordered and record.clock_state != checkpoint.clock:
-            raise checkpoint.timing_mismatch_error()
+            raise InputError(
+                f"checkpoint {checkpoint.folder}: the simulated times of its {checkpoint.step} steps have changed "
+                "since it was written; expected the same version of simdist (see environment.json) and unchanged "
+                "network and compute files (traces, profiles)"
+            )
 
 
 def get_saved_parts(checkpoint: Checkpoint) -> list[SerializedBlock]:

@@ -87,14 +87,6 @@ class Checkpoint:
     recorded: RunHistory
     format: int = FORMAT
 
-    def timing_mismatch_error(self) -> InputError:
-        """Build the error for when replaying the checkpoint's steps gives other simulated times than it stored."""
-        return InputError(
-            f"checkpoint {self.folder}: the simulated times of its {self.step} steps have changed since it was "
-            "written; expected the same version of simdist (see environment.json) and unchanged network and compute "
-            "files (traces, profiles)"
-        )
-
 
 class CheckpointManager:
     """Reads, writes and prunes the checkpoints of one run.

@@ -124,7 +124,7 @@ def describe_machine() -> dict[str, Any]:
         "versions": {
             "python": platform.python_version(),
             "simdist": __version__,
-            **{name: _version(name) for name in PACKAGES},
+            **{name: find_version(name) or "not installed" for name in PACKAGES},
         },
         "git_revision": _git_revision(),
         "host": {
@@ -141,11 +141,12 @@ def describe_machine() -> dict[str, Any]:
 
 
 @cache
-def _version(package: str) -> str:
+def find_version(package: str) -> str | None:
+    """Return the installed version of a package, or None if it is missing."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
-        return "not installed"
+        return None
 
 
 @cache
