@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from simdist.results.io.operation_log import Recording
     from simdist.results.io.schemas import MeshChange
     from simdist.runs.session import Session
-    from simdist.scenario import Scenario
     from simdist.schedules import Job
 
 #: Phrase in the error for a state that is not plain data. Parallel sweeps receive errors only as strings, and recognize
@@ -83,21 +83,11 @@ class RunRecord(Protocol):
 
 
 class RunCheckpointer:
-    """Checkpoint manager that saves a run periodically and finds the checkpoint to resume from.
+    """Checkpoint manager that saves a run periodically and finds the checkpoint to resume from."""
 
-    Args:
-        run: the run folder.
-        tell: callback that logs a message to the user.
-        saved: callback invoked after each checkpoint is written.
-    """
-
-    def __init__(
-        self,
-        run: Path,
-        scenario: Scenario,
-        tell: Callable[[str], None],
-        saved: Callable[[], None],
-    ) -> None:
+    def __init__(self, session: Session) -> None:
+        scenario = session.scenario
+        run = session.recorder.folder
         self._settings = scenario.checkpoint
         self._scenario = scenario
         self._run = run
@@ -105,8 +95,8 @@ class RunCheckpointer:
         self._checkpoints = CheckpointManager(
             run, scenario.to_dict(), self._code, scenario.checkpoint.keep, lambda block: load_plain_data(block, META)
         )
-        self._log = tell
-        self._on_saved = saved
+        self._log = session.log
+        self._on_saved = partial(session.hooks.publish, run)
         #: Step of the last checkpoint, or 0 if there is none.
         self.step = 0
         #: User source files that have changed since that checkpoint.

@@ -56,7 +56,7 @@ def train(session: Session) -> tuple[dict[str, Tensor] | None, int]:
     """
     scenario = session.scenario
     recorder = session.recorder
-    saver = RunCheckpointer(recorder.folder, scenario, session.log, lambda: session.hooks.publish(recorder.folder))
+    saver = RunCheckpointer(session)
     session.last_saved = lambda: saver.step
     session.is_saved_only_at_url = saver.is_only_at_url
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.parallel import count_required_cpus, make_parallel_launcher
-from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher
+from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher, run_or_resume_point
 
 if TYPE_CHECKING:
     from simdist.runs.session import PublishFn
@@ -46,14 +46,11 @@ def open_launcher(
     ray_address = normalize_address(ray_address)
     at_once = ray_address is not None or (parallel or 1) > 1
     on_ray = scenarios if at_once else [scenario for scenario in scenarios if scenario.engine.name == "ray"]
+    run_point = partial(run_or_resume_point, run=runner.run, go_on=resume.resume_locked, rule=rule)
     if at_once:
-        launch = make_parallel_launcher(
-            runner.run, resume.resume_locked, at_once=parallel, ray_address=ray_address, rule=rule
-        )
+        launch = make_parallel_launcher(run_point, parallel, ray_address)
     else:
-        hooks = RunCallbacks(publish=publish)
-        run = partial(runner.run, hooks=hooks)
-        launch = make_sequential_launcher(run, partial(resume.resume_locked, hooks=hooks), rule=rule)
+        launch = make_sequential_launcher(partial(run_point, hooks=RunCallbacks(publish=publish)))
     with ExitStack() as stack:
 
         @cache

@@ -29,37 +29,20 @@ from simdist.runs.builders import assign_actor_blocks, build_task
 from simdist.runs.code_hash import Reference
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.observers import SweepObserver
-from simdist.runs.sweep.runner import (
-    EarlyStoppingRule,
-    Launcher,
-    Point,
-    ResumeFn,
-    RunFn,
-    format_point_error,
-    run_or_resume_point,
-)
+from simdist.runs.sweep.runner import Launcher, Point, PointFn, format_point_error
 from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
-def make_parallel_launcher(
-    run: RunFn,
-    go_on: ResumeFn,
-    *,
-    at_once: int | None = None,
-    ray_address: str | None = None,
-    rule: EarlyStoppingRule | None = None,
-) -> Launcher:
+def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address: str | None) -> Launcher:
     """Return a function that runs sweep points in parallel on the connected Ray cluster.
 
     Args:
-        run: runs one point. Like ``go_on`` and ``rule``, it must be importable on the cluster's nodes.
-        go_on: resumes a point that an earlier attempt left unfinished.
+        run_point: runs one point. Its functions must be importable on the cluster's nodes.
         at_once: the maximum number of concurrent points. Defaults to the cluster's capacity.
         ray_address: address of the cluster, or None for an embedded Ray instance.
-        rule: an early-stopping rule.
     """
     numerics = _NumericsCheck()
     hashes: dict[str, str | None] = {}
@@ -83,7 +66,7 @@ def make_parallel_launcher(
         if refuse and is_remote():
             numerics.add([(node.name, node.arithmetic) for node in survey_nodes()], board, refuse)
         by_name = {point.name: point for point in todo}
-        fill_one = functools.partial(_run_in_task, run, go_on, rule, ray_address, sys.argv)
+        fill_one = functools.partial(_run_in_task, run_point, ray_address, sys.argv)
         calls = [
             FolderJob(
                 name=point.name,
@@ -175,9 +158,7 @@ def _pin_notebook_code(point: Point) -> dict[Reference, Hashes]:
 
 
 def _run_in_task(
-    run: RunFn,
-    go_on: ResumeFn,
-    rule: EarlyStoppingRule | None,
+    run_point: PointFn,
     ray_address: str | None,
     command: list[str],
     inputs: DriverInputs,
@@ -195,9 +176,7 @@ def _run_in_task(
         # The task is already connected, so the address only appears in the command that resumes the point.
         address = ray_address if scenario.engine.name == "ray" else None
         with watch_user_code(notebook_code):
-            run_or_resume_point(
-                scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.config.data, rule=rule
-            )
+            run_point(scenario, folder, progress=False, ray_address=address, saved=inputs.config.data)
     except Exception as error:  # a failed point must not abort the others
         return format_point_error(error).replace(str(folder), shown)
     return ""

@@ -20,6 +20,7 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
+from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
@@ -38,11 +39,21 @@ from simdist.user_frames import LOCATION_PREFIX, describe_error
 Point = combinations.GridPoint[Scenario]
 
 
+#: :func:`run_or_resume_point` with its arguments ``run``, ``go_on`` and ``rule`` bound.
+PointFn = Callable[..., None]
+
+
 class RunFn(Protocol):
     """A function that runs one sweep point, such as :func:`simdist.runs.runner.run`."""
 
     def __call__(
-        self, scenario: Scenario, *, out: Path, progress: bool | RunObserver, ray_address: str | None
+        self,
+        scenario: Scenario,
+        *,
+        out: Path,
+        progress: bool | RunObserver,
+        ray_address: str | None,
+        hooks: RunCallbacks,
     ) -> Path: ...
 
 
@@ -50,7 +61,13 @@ class ResumeFn(Protocol):
     """A function that resumes an unfinished sweep point in a locked folder."""
 
     def __call__(
-        self, folder: Path, scenario: Scenario, *, progress: bool | RunObserver, ray_address: str | None
+        self,
+        folder: Path,
+        scenario: Scenario,
+        *,
+        progress: bool | RunObserver,
+        ray_address: str | None,
+        hooks: RunCallbacks,
     ) -> bool: ...
 
 
@@ -361,20 +378,14 @@ class Launcher(Protocol):
     def __call__(self, todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]: ...
 
 
-def make_sequential_launcher(run: RunFn, go_on: ResumeFn, rule: EarlyStoppingRule | None = None) -> Launcher:
-    """Return a function that runs sweep points sequentially in this process.
-
-    Args:
-        run: runs one point.
-        go_on: resumes a point that an earlier attempt left unfinished.
-        rule: an early-stopping rule.
-    """
+def make_sequential_launcher(run_point: PointFn) -> Launcher:
+    """Return a function that runs sweep points sequentially in this process, by calling ``run_point`` for each."""
 
     def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
         for point in todo:
             watch, message = board.begin(_get_title(point), point.scenario.steps), ""
             try:
-                run_or_resume_point(point.scenario, out / point.name, run, go_on, progress=watch, rule=rule)
+                run_point(point.scenario, out / point.name, progress=watch)
             except Exception as error:  # a failed point is reported in the table and must not abort the others
                 message = format_point_error(error)
             yield point, message
@@ -392,6 +403,7 @@ def run_or_resume_point(
     ray_address: str | None = None,
     saved: Mapping[str, Any] | None = None,
     rule: EarlyStoppingRule | None = None,
+    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> None:
     """Run one sweep point in ``folder``, resuming it if it is unfinished.
 
@@ -404,11 +416,11 @@ def run_or_resume_point(
     """
     progress = progress if rule is None else rule(scenario, progress)
     if is_vacant(folder):
-        run(scenario, out=folder, progress=progress, ray_address=ray_address)
+        run(scenario, out=folder, progress=progress, ray_address=ray_address, hooks=hooks)
         return
     with lock_folder(folder):
         if not is_point_finished(folder, scenario.to_dict() if saved is None else saved):
-            go_on(folder, scenario, progress=progress, ray_address=ray_address)
+            go_on(folder, scenario, progress=progress, ray_address=ray_address, hooks=hooks)
 
 
 def format_point_error(error: Exception) -> str:

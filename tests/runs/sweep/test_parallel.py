@@ -6,6 +6,7 @@ import json
 import shutil
 import socket
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from simdist.runs.observers import SweepObserver
 from simdist.runs.resume import resume_locked
 from simdist.runs.runner import run
 from simdist.runs.sweep.parallel import make_parallel_launcher
-from simdist.runs.sweep.runner import expand_sweep
+from simdist.runs.sweep.runner import expand_sweep, run_or_resume_point
 from simdist.scenario import Scenario, Sweep
 from simdist.studies.early_stopping import DivergenceStopper
 
@@ -106,7 +107,8 @@ def goes_on_where_it_was_left(address: str | None, tmp_path: Path) -> None:
     whole, before = summary(folder), seconds(folder)
     (folder / "summary.json").unlink()  # as if it had been killed after its second step
     shutil.rmtree(folder / "checkpoints" / "step-00000003")
-    carry_out = make_parallel_launcher(run, resume_locked, ray_address=address, rule=DivergenceStopper)
+    run_point = partial(run_or_resume_point, run=run, go_on=resume_locked, rule=DivergenceStopper)
+    carry_out = make_parallel_launcher(run_point, None, address)
     assert list(carry_out([point], tmp_path, SweepObserver())) == [(point, "")]
     assert summary(folder) == whole
     assert [now == then for now, then in zip(seconds(folder), before, strict=True)] == [True, True, False]
