@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
+
+from torch import Tensor
 
 from simdist.api.results import Run, Study
 from simdist.errors import InputError, RunError
@@ -32,9 +34,6 @@ from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, load_scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Settings
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 #: The path of a folder or file.
 StrPath: TypeAlias = str | Path

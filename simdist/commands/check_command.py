@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -26,6 +26,7 @@ from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, parse_set, read_data
 from simdist.scenario.size_limits import estimate_memory
+from simdist.schedules import Job
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.rungs import expand_rungs
@@ -33,10 +34,7 @@ from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
 from simdist.units import format_size
 from simdist.workloads.data.record_batches import RecordBatches
-
-if TYPE_CHECKING:
-    from simdist.schedules import Job
-    from simdist.workloads.workload import Task
+from simdist.workloads.workload import Task
 
 _ALL_SETTINGS = "\n# all settings, with their defaults:\n"
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING
+
+from matplotlib.figure import Figure
 
 from simdist.planner.core import RunEstimate
 from simdist.planner.memory import PEAK_COMPONENT_LABELS
 from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 
 def memory_figure(planned: RunEstimate) -> Figure:

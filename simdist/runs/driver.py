@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+
+from torch import Tensor
 
 from simdist.errors import SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
@@ -19,12 +21,8 @@ from simdist.runs.event.record import EventRecord
 from simdist.runs.final_model import export_final_model
 from simdist.runs.lockstep.record import LockstepRecord
 from simdist.runs.process_memory import count_parameter_bytes
+from simdist.runs.session import Session
 from simdist.scenario.stacking import explain_unstacked
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from simdist.runs.session import Session
 
 T = TypeVar("T")
 

@@ -6,9 +6,10 @@ from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch import Tensor
 
 from simdist.communication.event_log import EventLog
 from simdist.compat.checkpoint_states import upgrade_states
@@ -24,15 +25,11 @@ from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
 from simdist.runs.final_model import load_saved_model, to_state_dict
 from simdist.runs.user_state import preserve_user_state
+from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
 from simdist.workloads.lora import load_adapter
 from simdist.workloads.module_adapter.module_task import ModuleTask
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from simdist.scenario import Scenario
 
 
 @preserve_user_state()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -18,13 +18,11 @@ from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
 from simdist.parallelism.resharding.tensors import Grid
 from simdist.parallelism.shard_dims import select_shard_dims
 from simdist.program import MeshShape
+from simdist.results.io.checkpoints import Checkpoint
 from simdist.runs.builders import build_program, build_wiring
-
-if TYPE_CHECKING:
-    from simdist.results.io.checkpoints import Checkpoint
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.schedules.schedule import Schedule
+from simdist.scenario import Scenario
+from simdist.schedules import Job
+from simdist.schedules.schedule import Schedule
 
 
 def needs_resharding(checkpoint: Checkpoint, job: Job) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.compat.padded_runs import PADDING_KEY, find_former_padding, needs_padding
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
@@ -32,11 +32,9 @@ from simdist.runs.runner import execute_run, run
 from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
+from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import describe_model, restore_model
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
 
 
 def resume(

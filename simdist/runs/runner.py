@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
 from simdist.errors import Diverged, InputError, ProgramError, RunError, SimdistError, format_command, trap_exit
@@ -33,17 +33,15 @@ from simdist.runs.preparation import prepare_run
 from simdist.runs.session import Session
 from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
+from simdist.scenario import Scenario
 from simdist.scenario.stacking import find_custom_methods
 from simdist.scenario.stored_models import describe_model
+from simdist.schedules import Job
+from simdist.timing.step_time import StepSimulator
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import AsyncLogger
 from simdist.tracking.tracker import build_run_metadata
 from simdist.user_frames import add_location, is_from_user_code
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.timing.step_time import StepSimulator
 
 
 @handle_signals()

@@ -7,9 +7,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import torch
 
 from simdist.communication.ledger import Ledger
+from simdist.engines.engine import BaseEngine
 from simdist.errors import Diverged
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
@@ -23,16 +26,10 @@ from simdist.runs.observers import RunObserver
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.runs.user_code import list_modified
+from simdist.scenario import Scenario
+from simdist.schedules import Job
+from simdist.timing.step_time import StepSimulator
 from simdist.tracking.async_logger import NULL_LOGGER
-
-if TYPE_CHECKING:
-    import torch
-
-    from simdist.engines.engine import BaseEngine
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.timing.step_time import StepSimulator
-
 
 #: Callback that receives the run folder whenever a checkpoint or the final result has been written.
 PublishFn = Callable[[Path], None]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from simdist.codecs import Codec
 from simdist.codecs.config import get_cached_codec, iter_codec_settings
@@ -11,10 +10,8 @@ from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.results.unused_settings import NEEDS_REPLICAS
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
-    from simdist.schedules import Job
+from simdist.scenario.scenario import Scenario
+from simdist.schedules import Job
 
 
 def review_compression(scenario: Scenario, job: Job) -> Iterator[str]:

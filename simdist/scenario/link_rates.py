@@ -11,17 +11,15 @@ import typing
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel
 
 from simdist.errors import InputError, join_first
+from simdist.network import Topology
 from simdist.scenario.overrides import S
 from simdist.settings import AbsolutePath
 from simdist.units import Rate, Seconds, format_rate, format_time
-
-if TYPE_CHECKING:
-    from simdist.network import Topology
 
 #: Annotation metadata that identifies rate and file fields, and times.
 _RATE_MARKERS = tuple(typing.get_args(alias)[1] for alias in (Rate, AbsolutePath))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.aggregation import Aggregation, compressions
 from simdist.aggregation.codec_mean import CodecMean
@@ -19,10 +19,8 @@ from simdist.errors import InputError
 from simdist.optimizers.base import Rule, optimizers
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.overrides import override
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
-    from simdist.schedules import Job
+from simdist.scenario.scenario import Scenario
+from simdist.schedules import Job
 
 
 def find_method_deviations(scenario: Scenario, job: Job) -> list[str]:

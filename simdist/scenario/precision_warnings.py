@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -12,12 +11,10 @@ from simdist.codecs import Cast
 from simdist.codecs.config import get_cached_codec
 from simdist.errors import InputError, SimdistError
 from simdist.program.objective import MicroBatch, RngKey
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.timing.compute.settings import ComputeSettings
-    from simdist.workloads.workload import Task
+from simdist.scenario.scenario import Scenario
+from simdist.schedules import Job
+from simdist.timing.compute.settings import ComputeSettings
+from simdist.workloads.workload import Task
 
 
 def review_compute_dtype(scenario: Scenario) -> list[str]:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from simdist import aggregation
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.workloads.workload import ParamSpec
+from simdist.scenario.scenario import Scenario
+from simdist.schedules import Job
+from simdist.workloads.workload import ParamSpec
 
 #: Part of every note on an assumed share, by which a ranking finds them.
 ASSUMES = "this plan assumes"

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from math import isclose, prod
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.errors import InputError, join_first, suggest
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
@@ -19,18 +19,15 @@ from simdist.scenario.compression_warnings import review_compression
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
 from simdist.scenario.precision_warnings import review_compute_dtype, review_gpu_settings, review_loss_dtype
+from simdist.scenario.scenario import Scenario
 from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.stacking import suggest_stacking
 from simdist.scenario.variable_length import review_expected_ratios
+from simdist.schedules import Job
 from simdist.timing.compute.profiles import ProfileFile
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.units import format_rate
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.timing.compute.roofline import ComputeModel
-    from simdist.workloads.workload import ParamSpec, Task
-
+from simdist.workloads.workload import ParamSpec, Task
 
 #: Generic optimizer settings, which are not reported as ignored.
 _GENERIC_KEYS = {"name", "lr", "auxiliary", "weight_decay"}

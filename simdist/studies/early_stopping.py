@@ -10,14 +10,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.errors import Diverged
 from simdist.results.progress import Progress
 from simdist.runs.observers import RunObserver
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
+from simdist.scenario import Scenario
 
 #: Patience as a fraction of the run's steps, and the minimum patience in steps.
 PATIENCE, MIN_PATIENCE_STEPS = 0.2, 5

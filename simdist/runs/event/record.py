@@ -6,40 +6,37 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
 
 from simdist.communication.algorithms import Ring
+from simdist.communication.descriptors import WaveOps
 from simdist.communication.event_log import EventLog, StepMetrics
 from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.engine import StepGate
+from simdist.engines.event.engine import EventEngine
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at, reopen_log
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import DeadlockError, ProgramError
+from simdist.files.block_files import StoredBlock
+from simdist.program import MeshShape
+from simdist.results.io.checkpoints import Checkpoint
 from simdist.results.io.recorder import STEPS_SCHEMA
 from simdist.runs.builders import build_event_engine, is_paced
 from simdist.runs.checkpointing import RunCheckpointer, get_saved_parts
 from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
 from simdist.runs.rank_collapse_warning import RankMonitor
+from simdist.runs.session import Session
 from simdist.runs.timing_builders import build_timeline
 from simdist.scenario import NETWORK
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.transport import InstantTransport
+from simdist.timing.event.types import Event
 from simdist.timing.pacing import guard_long_sleeps
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from torch import Tensor
-
-    from simdist.communication.descriptors import WaveOps
-    from simdist.engines.engine import StepGate
-    from simdist.engines.event.engine import EventEngine
-    from simdist.files.block_files import StoredBlock
-    from simdist.program import MeshShape
-    from simdist.results.io.checkpoints import Checkpoint
-    from simdist.runs.session import Session
-    from simdist.timing.event.types import Event
 
 #: Fewest steps between two snapshots. It weighs their cost against the steps that are repeated after a stop.
 SNAPSHOT_EVERY = 16

@@ -3,33 +3,30 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
 
 from simdist.communication.descriptors import StepOps
+from simdist.engines.engine import StepGate
+from simdist.engines.lockstep import StepOutcome
+from simdist.files.block_files import StoredBlock
+from simdist.results.io.checkpoints import Checkpoint, RunHistory
 from simdist.results.io.operation_log import ProgramFile
 from simdist.results.io.perfetto import PerfettoTrace
+from simdist.results.io.schemas import MeshChange
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_engine
+from simdist.runs.checkpointing import RunCheckpointer
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
 from simdist.runs.rank_collapse_warning import RankMonitor
+from simdist.runs.session import Session
 from simdist.runs.timing_builders import build_step_simulator
+from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from torch import Tensor
-
-    from simdist.engines.engine import StepGate
-    from simdist.engines.lockstep import StepOutcome
-    from simdist.files.block_files import StoredBlock
-    from simdist.results.io.checkpoints import Checkpoint, RunHistory
-    from simdist.results.io.schemas import MeshChange
-    from simdist.runs.checkpointing import RunCheckpointer
-    from simdist.runs.session import Session
-    from simdist.scenario.timing_config import HasTimingConfig
-    from simdist.timing.step_time import StepSimulator
+from simdist.timing.step_time import StepSimulator
 
 
 class LockstepRecord:

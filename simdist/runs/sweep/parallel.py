@@ -12,7 +12,6 @@ import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -31,9 +30,7 @@ from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import Launcher, Point, PointFn, format_point_error
 from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
+from simdist.scenario import Scenario
 
 
 def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address: str | None) -> Launcher:
