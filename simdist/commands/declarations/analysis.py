@@ -8,27 +8,8 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
+from simdist.commands import options
 from simdist.commands.options import (
-    CLUSTER,
-    GPUS_PER_SITE,
-    JSON,
-    LINK,
-    LOSS_COLUMN,
-    LOSS_RUN,
-    LOSSES,
-    MEASURED,
-    MEASURED_ON,
-    NETWORK,
-    OUT,
-    RETIME,
-    SET,
-    SITE,
-    SITES,
-    STEP_COLUMN,
-    TOKEN_COLUMN,
-    TRAIN_LOSS_COLUMN,
-    TRUST,
-    VERBOSE,
     GroupedCommand,
     collect_overrides,
     example,
@@ -52,16 +33,16 @@ def retime(
     values: Annotated[
         list[str] | None, typer.Argument(metavar="KEY=V1,V2", help="Network, compute or overlap values.")
     ] = None,
-    changes: SET = None,
-    sites: SITES = None,
-    gpus_per_site: GPUS_PER_SITE = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
-    network: NETWORK = None,
+    changes: options.SET = None,
+    sites: options.SITES = None,
+    gpus_per_site: options.GPUS_PER_SITE = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
+    network: options.NETWORK = None,
     over: Annotated[list[str] | None, typer.Option("--over", "--retime", metavar="KEY=V1,V2,...", hidden=True)] = None,
-    out: OUT = None,
-    as_json: JSON = False,
+    out: options.OUT = None,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Time a run on other networks, without training."""
     with freeze_imports():
@@ -103,12 +84,12 @@ def plan(
     gpus_per_site: Annotated[
         int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs at each site; 8 by default.")
     ] = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
-    measured: MEASURED = None,
-    measured_on: MEASURED_ON = None,
+    measured: options.MEASURED = None,
+    measured_on: options.MEASURED_ON = None,
     compare: Annotated[bool, typer.Option("--compare", help="Rank the methods that apply.")] = False,
     multiplier: Annotated[
         list[str] | None,
@@ -131,27 +112,27 @@ def plan(
         list[str] | None,
         typer.Option("--over", metavar="KEY=V1,V2,...", help="Plan each value, without training; repeatable."),
     ] = None,
-    out: OUT = None,
-    changes: SET = None,
-    network: NETWORK = None,
+    out: options.OUT = None,
+    changes: options.SET = None,
+    network: options.NETWORK = None,
     engine: Annotated[
         str | None, typer.Option("--engine", metavar="NAME", help="Engine to record in the saved scenarios.")
     ] = None,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
-    losses: LOSSES = None,
-    loss_run: LOSS_RUN = None,
-    loss_column: LOSS_COLUMN = None,
-    train_loss_column: TRAIN_LOSS_COLUMN = None,
-    step_column: STEP_COLUMN = None,
-    token_column: TOKEN_COLUMN = None,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
+    losses: options.LOSSES = None,
+    loss_run: options.LOSS_RUN = None,
+    loss_column: options.LOSS_COLUMN = None,
+    train_loss_column: options.TRAIN_LOSS_COLUMN = None,
+    step_column: options.STEP_COLUMN = None,
+    token_column: options.TOKEN_COLUMN = None,
     loss_pattern: Annotated[
         str | None, typer.Option("--loss-pattern", metavar="REGEX", help="Finds the step and the loss in a text log.")
     ] = None,
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
-    options = parse_sites(sites, gpus_per_site, link, site, cluster)
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     changes = prepend_network(network, changes, over)
     if other_model is not None:
         changes += [f"workload={json.dumps(other_model, ensure_ascii=False)}"]
@@ -159,7 +140,7 @@ def plan(
     if compare or multiplier or study is not None or utilization is not None:
         from simdist.commands.plan_quick_answer import QuickAnswer
 
-        quick = QuickAnswer(options, model, changes, over, measured, measured_on, engine, losses)
+        quick = QuickAnswer(placement, model, changes, over, measured, measured_on, engine, losses)
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
@@ -171,7 +152,7 @@ def plan(
 
     budget = parse_tokens(tokens)
     step = parse_measured_step(measured, parse_set(measured_on or []))
-    layout = SiteLayout(sites, gpus_per_site, link, options.specs)
+    layout = SiteLayout(sites, gpus_per_site, link, placement.specs)
     curve = {
         "file": losses,
         "run": loss_run,
@@ -215,14 +196,14 @@ class _ReportCommand(GroupedCommand):
 @handle_output
 def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
-    out: OUT = None,
-    changes: SET = None,
-    sites: SITES = None,
+    out: options.OUT = None,
+    changes: options.SET = None,
+    sites: options.SITES = None,
     gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs per site.")] = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
-    retime: RETIME = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
+    retime: options.RETIME = None,
     target: Annotated[
         str | None, typer.Option("--target", metavar="LOSS", help="Target loss, or accuracy=0.9.")
     ] = None,
@@ -237,8 +218,8 @@ def report(
         str | None,
         typer.Option("--table", metavar="NAME,...", help="Print these tables, or 'all' (also with --latex)."),
     ] = None,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
     figure_width: Annotated[
         str | None, typer.Option("--figure-width", metavar="W", help="Size figures for a paper: column, 5.5in, 84mm.")
     ] = None,
@@ -251,10 +232,10 @@ def report(
     tokens: Annotated[
         str | None, typer.Option("--tokens", metavar="N", help="The baseline's token budget; 100B by default.")
     ] = None,
-    network: NETWORK = None,
-    measured: MEASURED = None,
-    measured_on: MEASURED_ON = None,
-    trust: TRUST = False,
+    network: options.NETWORK = None,
+    measured: options.MEASURED = None,
+    measured_on: options.MEASURED_ON = None,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
@@ -326,7 +307,7 @@ def report(
 def compare(
     one: Annotated[str, typer.Argument(metavar="A", help="Folder or URL of a run, or of one of its retimings.")],
     other: Annotated[str, typer.Argument(metavar="B", help="The run to compare it with.")],
-    as_json: JSON = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Show how two runs differ in settings, bytes, time and loss."""
     from simdist.commands.compare_command import compare_command
@@ -343,7 +324,7 @@ def watch(
         Path,
         typer.Argument(metavar="RUN", parser=local_folder, help="Folder of a run, sweep or study; need not exist yet."),
     ],
-    as_json: JSON = False,
+    as_json: options.JSON = False,
 ) -> list[dict[str, Any]]:
     """Monitor the loss, time and bytes of runs in progress."""
     from simdist.commands.watch_command import watch_command
@@ -356,7 +337,7 @@ def watch(
 def export(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs, sweeps or studies.")],
     to: Annotated[list[str], typer.Option("--to", metavar="NAME", help="tensorboard, wandb, mlflow or trackio.")],
-    as_json: JSON = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Export finished runs to an experiment tracker.
 

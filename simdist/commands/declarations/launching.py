@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
+from simdist.commands import options
 from simdist.commands.declarations.torchrun_options import (
     PER_DEVICE,
     Program,
@@ -15,31 +16,7 @@ from simdist.commands.declarations.torchrun_options import (
     parse_nodes,
     parse_ranks_per_node,
 )
-from simdist.commands.options import (
-    CLUSTER,
-    ENGINE,
-    JSON,
-    LINK,
-    LOSS_COLUMN,
-    LOSS_RUN,
-    LOSSES,
-    MEASURED,
-    MEASURED_ON,
-    NETWORK,
-    OUT,
-    QUIET,
-    RAY,
-    RETIME,
-    SET,
-    SITE,
-    STEP_COLUMN,
-    TOKEN_COLUMN,
-    TRAIN_LOSS_COLUMN,
-    GroupedCommand,
-    collect_overrides,
-    example,
-    prepend_network,
-)
+from simdist.commands.options import GroupedCommand, collect_overrides, example, prepend_network
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
@@ -77,9 +54,9 @@ def launch(
             "--gpus-per-site", metavar="N", help="GPUs at each site; by default an equal share of the ranks, or 8."
         ),
     ] = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
     per_node: Annotated[
         str | None,
         typer.Option(
@@ -98,12 +75,12 @@ def launch(
     max_steps: Annotated[
         int | None, typer.Option("--max-steps", min=1, metavar="N", help="End the script after N steps.")
     ] = None,
-    losses: LOSSES = None,
-    loss_run: LOSS_RUN = None,
-    loss_column: LOSS_COLUMN = None,
-    train_loss_column: TRAIN_LOSS_COLUMN = None,
-    step_column: STEP_COLUMN = None,
-    token_column: TOKEN_COLUMN = None,
+    losses: options.LOSSES = None,
+    loss_run: options.LOSS_RUN = None,
+    loss_column: options.LOSS_COLUMN = None,
+    train_loss_column: options.TRAIN_LOSS_COLUMN = None,
+    step_column: options.STEP_COLUMN = None,
+    token_column: options.TOKEN_COLUMN = None,
     wire: Annotated[
         list[str] | None,
         typer.Option("--wire", metavar="OP=CODEC", help="Lossy codec, as all_gather=int8; repeatable."),
@@ -112,19 +89,19 @@ def launch(
         str | None,
         typer.Option("--loss-pattern", metavar="REGEX", help="Its first group finds the loss in the script's output."),
     ] = None,
-    measured: MEASURED = None,
-    measured_on: MEASURED_ON = None,
-    out: OUT = None,
-    changes: SET = None,
-    retime: RETIME = None,
+    measured: options.MEASURED = None,
+    measured_on: options.MEASURED_ON = None,
+    out: options.OUT = None,
+    changes: options.SET = None,
+    retime: options.RETIME = None,
     over: Annotated[
         list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="The same as --retime.")
     ] = None,
-    network: NETWORK = None,
-    engine: ENGINE = None,
-    ray_address: RAY = None,
-    quiet: QUIET = False,
-    as_json: JSON = False,
+    network: options.NETWORK = None,
+    engine: options.ENGINE = None,
+    ray_address: options.RAY = None,
+    quiet: options.QUIET = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Run a script on a simulated network, with torchrun's options.
 

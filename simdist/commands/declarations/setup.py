@@ -7,18 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from simdist.commands.options import (
-    ENGINE,
-    JSON,
-    NETWORK,
-    SCENARIO,
-    SET,
-    VERBOSE,
-    collect_overrides,
-    example,
-    local_folder,
-    prepend_network,
-)
+from simdist.commands import options
+from simdist.commands.options import collect_overrides, example, local_folder, prepend_network
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 
@@ -54,11 +44,11 @@ def init(
 @app.command(epilog=example("simdist check scenario.py --set mesh.shards=8"))
 @handle_output
 def check(
-    scenario: SCENARIO,
-    changes: SET = None,
-    network: NETWORK = None,
-    engine: ENGINE = None,
-    as_json: JSON = False,
+    scenario: options.SCENARIO,
+    changes: options.SET = None,
+    network: options.NETWORK = None,
+    engine: options.ENGINE = None,
+    as_json: options.JSON = False,
     trust: Annotated[bool, typer.Option("--trust", help="Load code stored with a saved scenario.")] = False,
 ) -> dict[str, Any]:
     """Validate a scenario and print it with defaults filled in.
@@ -90,8 +80,8 @@ def calibrate(
     operation: Annotated[
         str | None, typer.Option("--operation", metavar="NAME", help="The collective, if nccl-tests omits it.")
     ] = None,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Fit network settings to iperf3, ping or nccl-tests.
 
@@ -113,7 +103,7 @@ def list_things(
             "schedules, devices, stragglers, trackers, attacks, noises, privacy, or the name of one of them.",
         ),
     ] = None,
-    as_json: JSON = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """List available components, or the settings of one."""
     from simdist.commands.list_command import list_command
@@ -124,7 +114,7 @@ def list_things(
 @app.command(epilog=example("simdist doctor"))
 @handle_output
 def doctor(
-    as_json: JSON = False,
+    as_json: options.JSON = False,
     gpu: Annotated[
         str | None, typer.Option("--gpu", metavar="DEVICE", help="Also test this machine's GPU, such as h100.")
     ] = None,

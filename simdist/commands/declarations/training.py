@@ -9,33 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from simdist.commands.options import (
-    CLUSTER,
-    ENGINE,
-    GPUS_PER_SITE,
-    JSON,
-    LINK,
-    NETWORK,
-    OUT,
-    OUT_OR_URL,
-    OVER,
-    PARALLEL,
-    QUIET,
-    RAY,
-    RETIME,
-    SCENARIO,
-    SET,
-    SITE,
-    SITES,
-    TRACK,
-    TRUST,
-    VERBOSE,
-    SweepOptions,
-    collect_overrides,
-    example,
-    parse_sites,
-    prepend_network,
-)
+from simdist.commands import options
+from simdist.commands.options import SweepOptions, collect_overrides, example, parse_sites, prepend_network
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.gc_control import freeze_imports
@@ -51,16 +26,16 @@ app = typer.Typer()
 @app.command(epilog=example("simdist demo", "simdist demo --set steps=20 --out runs/short-demo"))
 @handle_output
 def demo(
-    out: OUT_OR_URL = None,
-    changes: SET = None,
-    over: OVER = None,
-    engine: ENGINE = None,
-    parallel: PARALLEL = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    quiet: QUIET = False,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
+    out: options.OUT_OR_URL = None,
+    changes: options.SET = None,
+    over: options.OVER = None,
+    engine: options.ENGINE = None,
+    parallel: options.PARALLEL = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    quiet: options.QUIET = False,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
 ) -> dict[str, Any]:
     """Compare five methods from 10 Mbit/s to 10 Gbit/s.
 
@@ -85,23 +60,23 @@ def demo(
 @app.command(epilog=example("simdist run scenario.py --set optimizer.lr=0.01 --out runs/first"))
 @handle_output
 def run(
-    scenario: SCENARIO,
-    out: OUT_OR_URL = None,
+    scenario: options.SCENARIO,
+    out: options.OUT_OR_URL = None,
     resumes: Annotated[bool, typer.Option("--resume", help="Continue the run in --out, if it holds one.")] = False,
-    changes: SET = None,
-    sites: SITES = None,
-    gpus_per_site: GPUS_PER_SITE = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
-    retime: RETIME = None,
-    network: NETWORK = None,
-    engine: ENGINE = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    quiet: QUIET = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
+    changes: options.SET = None,
+    sites: options.SITES = None,
+    gpus_per_site: options.GPUS_PER_SITE = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
+    retime: options.RETIME = None,
+    network: options.NETWORK = None,
+    engine: options.ENGINE = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    quiet: options.QUIET = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Train once, counting bytes and simulating time.
 
@@ -163,13 +138,13 @@ def run(
 @handle_output
 def resume(
     run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of an unfinished run.")],
-    changes: SET = None,
-    engine: ENGINE = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    quiet: QUIET = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
+    changes: options.SET = None,
+    engine: options.ENGINE = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    quiet: options.QUIET = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Resume a run from its last checkpoint.
 
@@ -199,28 +174,28 @@ def resume(
 @app.command(epilog=example("simdist sweep scenario.py --over optimizer.lr=0.01,0.03 --over seed=0,1"))
 @handle_output
 def sweep(
-    scenario: SCENARIO,
-    over: OVER = None,
-    out: OUT_OR_URL = None,
-    changes: SET = None,
-    sites: SITES = None,
-    gpus_per_site: GPUS_PER_SITE = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
-    network: NETWORK = None,
-    engine: ENGINE = None,
-    parallel: PARALLEL = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    retime: RETIME = None,
+    scenario: options.SCENARIO,
+    over: options.OVER = None,
+    out: options.OUT_OR_URL = None,
+    changes: options.SET = None,
+    sites: options.SITES = None,
+    gpus_per_site: options.GPUS_PER_SITE = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
+    network: options.NETWORK = None,
+    engine: options.ENGINE = None,
+    parallel: options.PARALLEL = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    retime: options.RETIME = None,
     report: Annotated[
         bool, typer.Option("--report/--no-report", help="Then write and summarize the report.", show_default=False)
     ] = False,
-    quiet: QUIET = False,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
+    quiet: options.QUIET = False,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Train every combination of the given values.
 
@@ -243,22 +218,22 @@ def sweep(
 @app.command(epilog=example("simdist tune scenario.py --over optimizer.lr=0.003,0.01,0.03"))
 @handle_output
 def tune(
-    scenario: SCENARIO,
-    over: OVER = None,
+    scenario: options.SCENARIO,
+    over: options.OVER = None,
     seeds: Annotated[str, typer.Option("--seeds", metavar="S1,S2,...", help="Seeds to tune on.")] = "100,101",
     trials: Annotated[int, typer.Option("--trials", min=1, metavar="N", help="Maximum trials per method.")] = 24,
     metric: Annotated[
         str, typer.Option("--metric", metavar="NAME", help="Loss to minimize: final_val_loss or final_train_loss.")
     ] = "final_val_loss",
-    out: OUT = None,
-    changes: SET = None,
-    engine: ENGINE = None,
-    parallel: PARALLEL = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    quiet: QUIET = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
+    out: options.OUT = None,
+    changes: options.SET = None,
+    engine: options.ENGINE = None,
+    parallel: options.PARALLEL = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    quiet: options.QUIET = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Tune hyperparameters with a growing grid search.
 
@@ -280,27 +255,27 @@ def tune(
 @handle_output
 def study(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or its results.")],
-    out: OUT = None,
+    out: options.OUT = None,
     quick: Annotated[bool, typer.Option("--quick", help="Run the study's reduced version.")] = False,
     rungs: Annotated[
         list[str] | None,
         typer.Option("--rungs", metavar="KEY=V1,V2,...", help="Repeat at each value, such as workload.width."),
     ] = None,
-    changes: SET = None,
-    sites: SITES = None,
-    gpus_per_site: GPUS_PER_SITE = None,
-    site: SITE = None,
-    cluster: CLUSTER = None,
-    link: LINK = None,
-    retime: RETIME = None,
-    engine: ENGINE = None,
-    parallel: PARALLEL = None,
-    ray_address: RAY = None,
-    track: TRACK = None,
-    quiet: QUIET = False,
-    verbose: VERBOSE = False,
-    as_json: JSON = False,
-    trust: TRUST = False,
+    changes: options.SET = None,
+    sites: options.SITES = None,
+    gpus_per_site: options.GPUS_PER_SITE = None,
+    site: options.SITE = None,
+    cluster: options.CLUSTER = None,
+    link: options.LINK = None,
+    retime: options.RETIME = None,
+    engine: options.ENGINE = None,
+    parallel: options.PARALLEL = None,
+    ray_address: options.RAY = None,
+    track: options.TRACK = None,
+    quiet: options.QUIET = False,
+    verbose: options.VERBOSE = False,
+    as_json: options.JSON = False,
+    trust: options.TRUST = False,
 ) -> dict[str, Any]:
     """Tune methods, compare them on fresh seeds, and report.
 
