@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.observers import SweepObserver
@@ -46,11 +46,13 @@ def open_launcher(
     ray_address = normalize_address(ray_address)
     at_once = ray_address is not None or (parallel or 1) > 1
     on_ray = scenarios if at_once else [scenario for scenario in scenarios if scenario.engine.name == "ray"]
-    run_point = partial(run_or_resume_point, run=runner.run, go_on=resume.resume_locked, rule=rule)
+    options: dict[str, Any] = {} if at_once else {"hooks": RunCallbacks(publish=publish)}
+    run = partial(runner.run, **options)
+    run_point = partial(run_or_resume_point, run=run, go_on=partial(resume.resume_locked, **options), rule=rule)
     if at_once:
         launch = make_parallel_launcher(run_point, parallel, ray_address)
     else:
-        launch = make_sequential_launcher(partial(run_point, hooks=RunCallbacks(publish=publish)))
+        launch = make_sequential_launcher(run_point)
     with ExitStack() as stack:
 
         @cache

@@ -20,7 +20,6 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
-from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
@@ -47,13 +46,7 @@ class RunFn(Protocol):
     """A function that runs one sweep point, such as :func:`simdist.runs.runner.run`."""
 
     def __call__(
-        self,
-        scenario: Scenario,
-        *,
-        out: Path,
-        progress: bool | RunObserver,
-        ray_address: str | None,
-        hooks: RunCallbacks,
+        self, scenario: Scenario, *, out: Path, progress: bool | RunObserver, ray_address: str | None
     ) -> Path: ...
 
 
@@ -61,13 +54,7 @@ class ResumeFn(Protocol):
     """A function that resumes an unfinished sweep point in a locked folder."""
 
     def __call__(
-        self,
-        folder: Path,
-        scenario: Scenario,
-        *,
-        progress: bool | RunObserver,
-        ray_address: str | None,
-        hooks: RunCallbacks,
+        self, folder: Path, scenario: Scenario, *, progress: bool | RunObserver, ray_address: str | None
     ) -> bool: ...
 
 
@@ -403,7 +390,6 @@ def run_or_resume_point(
     ray_address: str | None = None,
     saved: Mapping[str, Any] | None = None,
     rule: EarlyStoppingRule | None = None,
-    hooks: RunCallbacks = NO_CALLBACKS,
 ) -> None:
     """Run one sweep point in ``folder``, resuming it if it is unfinished.
 
@@ -416,11 +402,11 @@ def run_or_resume_point(
     """
     progress = progress if rule is None else rule(scenario, progress)
     if is_vacant(folder):
-        run(scenario, out=folder, progress=progress, ray_address=ray_address, hooks=hooks)
+        run(scenario, out=folder, progress=progress, ray_address=ray_address)
         return
     with lock_folder(folder):
         if not is_point_finished(folder, scenario.to_dict() if saved is None else saved):
-            go_on(folder, scenario, progress=progress, ray_address=ray_address, hooks=hooks)
+            go_on(folder, scenario, progress=progress, ray_address=ray_address)
 
 
 def format_point_error(error: Exception) -> str:
