@@ -140,12 +140,11 @@ class _PreparedStep:
         return tuple(plans[place][1] for place in sorted(plans))
 
     def _select_plans(self, task: GraphTask) -> tuple[Plan, ...]:
-        op = task.collective
-        assert op is not None
+        axis, op, size, root = task.transfer
         if not task.is_unequal:
-            return self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
+            return self.planner.select_plans(axis, op, size, root)
         groups = self.planner.groups
-        tasks = (task.select_worker(groups, group[0]) for group in groups.by_axis[op.axis])
+        tasks = (task.select_worker(groups, group[0]) for group in groups.by_axis[axis])
         return tuple(self._select_plans(own)[index] for index, own in enumerate(tasks))
 
     @cached_property

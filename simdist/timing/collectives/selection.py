@@ -105,10 +105,9 @@ class AlgorithmSelector:
 
     def task_delays(self, task: GraphTask) -> Floats | None:
         """Return each process group's TCP slow-start delay for a collective in seconds, or None if none applies."""
-        op = task.collective
-        if op is None or not task.first or self._network.first_window == np.inf:
+        if task.collective is None or not task.first or self._network.first_window == np.inf:
             return None
-        return self.slow_start_delays(op.axis, op.op, task.payload_bytes, op.root)
+        return self.slow_start_delays(*task.transfer)
 
     def slow_start_delays(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> Floats:
         """Return each group's TCP slow-start delay in seconds, assuming that its connections were idle."""
@@ -125,11 +124,16 @@ class AlgorithmSelector:
             self._slow_start_delays[key] = seconds
         return self._slow_start_delays[key]
 
-    def build_pipeline(self, axis: str, op: str, payload_bytes: int, root: int, number: int) -> SegmentPipeline:
-        """Return the object that paces a collective's messages in process group ``number`` of a mesh axis."""
+    def build_pipeline(
+        self, axis: str, op: str, payload_bytes: int, root: int, number: int, rounds: Rounds | None = None
+    ) -> SegmentPipeline:
+        """Return the object that paces a collective's messages in process group ``number`` of a mesh axis.
+
+        ``rounds`` replace the algorithm's own, for a simulation of one message per symmetry class.
+        """
         plan = self.select_plans(axis, op, payload_bytes, root)[number]
-        members = len(self.groups.by_axis[axis][number])
-        rounds = build_timed_rounds(plan, op, payload_bytes, members, root)
+        if rounds is None:
+            rounds = build_timed_rounds(plan, op, payload_bytes, len(self.groups.by_axis[axis][number]), root)
         tails = self.stream_tails(axis, op, payload_bytes, root)
         return SegmentPipeline(rounds, plan.in_flight(op), tails[number], asks=plan.asks(op))
 

@@ -48,14 +48,12 @@ class ContentionModel:
 
     def kernel_seconds(self, task: GraphTask) -> float:
         """Return the seconds of compute time that a collective's GPU kernels take from each of its workers."""
-        op = task.collective
-        assert op is not None
-        key = op.axis, op.op, task.payload_bytes, op.root
+        key = task.transfer
         if key not in self._kernels:
-            self._kernels[key] = self._share(op.axis, op.op, op.root, task.payload_bytes) * self._seconds(*key)
+            self._kernels[key] = self._share(*key) * self._seconds(*key)
         return self._kernels[key]
 
-    def _share(self, axis: str, op: str, root: int, payload_bytes: int) -> float:
+    def _share(self, axis: str, op: str, payload_bytes: int, root: int) -> float:
         share, links = self._compute.contention, self._compute.links
         if links is None:
             return share

@@ -109,10 +109,7 @@ class WorkerSymmetry:
                 raise AsymmetryError
             rounds, _ = self._build_rounds(channel, transfer)
             self._reduced[channel, transfer] = tuple((self._reduce_round(channel, sent), n) for sent, n in rounds)
-        plan = self._planner.select_plans(channel.axis, *transfer)[channel.number]
-        tail = self._planner.stream_tails(channel.axis, *transfer)[channel.number]
-        op = transfer[0]
-        return SegmentPipeline(self._reduced[channel, transfer], plan.in_flight(op), tail, asks=plan.asks(op))
+        return self._planner.build_pipeline(channel.axis, *transfer, channel.number, self._reduced[channel, transfer])
 
     def _reduce_round(self, channel: Channel, sent: Round) -> Round:
         if not sent:

@@ -105,11 +105,9 @@ class ClassEvaluator:
         Each list has one entry per set of equivalent workers. On entry, ``begin`` and ``end`` hold the seconds at which
         they reach the collective, and ``durations`` is ``SKIPPED`` for those that send nothing.
         """
-        op = task.collective
-        assert op is not None
         if durations == [SKIPPED]:  # all workers skip it together, so it does not matter which links it would use
             return True
-        key = op.axis, op.op, task.payload_bytes, op.root, task.first, task.is_diagnostic
+        key = task.transfer, task.first, task.is_diagnostic
         if key not in self._collectives:
             self._collectives[key] = self._classify_groups(task)
         if (found := self._collectives[key]) is None:
@@ -146,7 +144,7 @@ class ClassEvaluator:
             raise WorkersDifferError
         if task.is_diagnostic:
             return [_GroupClass(members, 0.0, 0.0, np.empty(0, dtype=np.intp)) for members in kinds], None
-        if (durations := self._timer.compute_constant_durations(op.axis, op.op, task.payload_bytes, op.root)) is None:
+        if (durations := self._timer.compute_constant_durations(*task.transfer)) is None:
             return None
         delays, groups = planner.task_delays(task), []
         for members, numbers in kinds.items():

@@ -63,7 +63,6 @@ class ClosedFormEvaluator:
         self._clock = clock
         #: (start, end, links) of each collective: one entry per group, or one entry for all groups together.
         self._uses: list[LinkUse] = []
-        self._links = times.num_links
 
     def run(self) -> TaskTimes | None:
         """Return the task times, or None if collectives contend for a link, which needs an event simulation."""
@@ -87,7 +86,7 @@ class ClosedFormEvaluator:
                 return None
             free[task.stream] = end[number]
             np.maximum(finish, end[number], out=finish)
-        return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._links) else None
+        return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._times.num_links) else None
 
     def _time_collective(self, task: GraphTask, seconds: Floats, ready: Floats, begin: Floats, end: Floats) -> bool:
         """Write a collective's times into ``begin`` and ``end``, or return False if it needs an event simulation.
@@ -106,7 +105,7 @@ class ClosedFormEvaluator:
         skips = seconds[groups[:, 0]] == SKIPPED
         if delays is not None:  # TCP slow start delays the transfer
             starts = starts + np.where(skips, 0.0, delays)
-        durations = self._times.compute_durations(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
+        durations = self._times.compute_durations(*task.transfer, starts, self._clock)
         if durations is None:
             return False
         if skips.any():
@@ -164,11 +163,7 @@ def are_replicas_independent(graph: StepGraph, timer: CollectiveTimer, replica_s
     """Return whether no collective spans replicas and no two replicas use the same link, given constant links."""
     if graph.is_unequal:
         return False
-    keys = dict.fromkeys(
-        (op.axis, op.op, task.payload_bytes, op.root, task.is_diagnostic)
-        for task in graph.tasks
-        if (op := task.collective) is not None
-    )
+    keys = dict.fromkeys((*task.transfer, task.is_diagnostic) for task in graph.tasks if task.collective is not None)
     replicas = {axis: timer.planner.groups.index[axis] // replica_size for axis, *_ in keys}
     if any((groups != groups[:, :1]).any() for groups in replicas.values()):
         return False

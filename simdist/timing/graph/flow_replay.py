@@ -145,27 +145,22 @@ class FlowReplay(GraphExecutor):
 
     def _segments(self, task: GraphTask, index: int) -> SegmentPipeline:
         """Return the object that paces the messages of a collective task in process group ``index``."""
-        op = task.collective
-        assert op is not None
-        key = op.axis, op.op, task.payload_bytes, op.root
+        key = task.transfer
         if self._symmetry is None:
             return self._planner.build_pipeline(*key, index)
         plan = self._planner.select_plans(*key)[index]
         known, rounds = self._symmetry.reduced_rounds.get((key, index), (None, ()))
         if known is not plan:
-            rounds = self._symmetry.reduce_rounds(op.axis, index, build_task_rounds(task, self._planner, index)[1])
+            rounds = self._symmetry.reduce_rounds(key[0], index, build_task_rounds(task, self._planner, index)[1])
             self._symmetry.reduced_rounds[key, index] = plan, rounds
-        tail = self._planner.stream_tails(*key)[index]
-        return SegmentPipeline(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
+        return self._planner.build_pipeline(*key, index, rounds)
 
 
 def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -> tuple[Plan, Rounds]:
     """Return the algorithm and the rounds of messages of a collective task for process group ``index``."""
-    op = task.collective
-    assert op is not None
-    plan = planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)[index]
-    members = len(planner.groups.by_axis[op.axis][index])
-    return plan, build_timed_rounds(plan, op.op, task.payload_bytes, members, op.root)
+    axis, op, size, root = task.transfer
+    plan = planner.select_plans(axis, op, size, root)[index]
+    return plan, build_timed_rounds(plan, op, size, len(planner.groups.by_axis[axis][index]), root)
 
 
 def find_symmetry(
@@ -176,8 +171,7 @@ def find_symmetry(
     The arguments are those of :class:`FlowReplay`. Networks with the same routes share the result, because it depends
     only on which capacities and times are equal.
     """
-    tasks = (task for task in graph.tasks if not task.is_diagnostic)
-    collectives = {(op.axis, op.op, task.payload_bytes, op.root): None for task in tasks if (op := task.collective)}
+    collectives = dict.fromkeys(task.transfer for task in graph.tasks if task.collective and not task.is_diagnostic)
     algorithms: dict[str, list[list[tuple[int, Route | None]]]] = {
         axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }

@@ -79,8 +79,7 @@ def _outline_graph(graph: StepGraph) -> _Outline:
         tasks = []
         transfers = {}
         for task, earlier in zip(graph.tasks, graph.dependencies, strict=True):
-            op = task.collective
-            transfer = None if op is None else (op.axis, op.op, task.payload_bytes, op.root)
+            transfer = None if task.collective is None else task.transfer
             if transfer and not task.is_diagnostic:
                 transfers[transfer] = True
             tasks.append((earlier, transfer, task.computes, task.is_diagnostic, task.first))

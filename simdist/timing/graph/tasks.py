@@ -104,6 +104,13 @@ class GraphTask:
         return other
 
     @property
+    def transfer(self) -> tuple[str, str, int, int]:
+        """The axis, operation, fused payload bytes and root of the task's collective, which select its algorithm."""
+        op = self.collective
+        assert op is not None
+        return op.axis, op.op, self.payload_bytes, op.root
+
+    @property
     def row(self) -> str:
         """The stream's display name in a timeline, such as ``"optimizer"`` for the stream ``"optimizer #12"``."""
         return self.stream.partition(_INDEX_SEPARATOR)[0]
