@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.optimizers.base import MeshShape
 from simdist.parallelism.job import Job
-from simdist.parallelism.pass_order import build_pass_order, compute_backward, compute_forward, sequential_segments
+from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.parallelism.replica_statistics import average_models
 from simdist.program import Worker, together
@@ -19,7 +19,13 @@ from simdist.program.forward_segment import CostScales
 from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState, count_bytes
-from simdist.schedules.parameter_server import SERVER, ServerProgram, ServerSchedule, UnshardedPasses
+from simdist.schedules.parameter_server import (
+    SERVER,
+    ServerProgram,
+    ServerSchedule,
+    UnshardedPasses,
+    iter_segment_simulations,
+)
 from simdist.schedules.schedule import Conflicts, schedules
 
 #: Sent in place of a parameter version to stop a worker.
@@ -174,18 +180,8 @@ class AsyncServerProgram(ServerProgram):
 
     async def simulate_compute(self, worker: Worker, scales: CostScales | None = None) -> None:
         """Simulate the compute time of one micro-batch's passes, issued as one group of operations."""
-        job, passes = self.job, self.passes
-        forward = [
-            compute_forward(worker, segment.scale(scales), job.computes_in, job.precision.float8)
-            for segment in passes.forward
-        ]
-        checkpointing = job.activation_checkpointing
-        backward = [
-            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing, job.precision.float8)
-            for segment in passes.backward * (1 + sum(one.extra_backward_passes for one in job.transforms))
-            if segment.runs
-        ]
-        await together(*forward, *backward)
+        backward_passes = 1 + sum(one.extra_backward_passes for one in self.job.transforms)
+        await together(*iter_segment_simulations(self.job, worker, self.passes, scales, backward_passes))
 
     async def push(self, worker: Worker, state: TrainerState, step: int) -> TrainerState:
         """Compute a gradient at the last pulled parameters, push it to the server and pull new parameters."""

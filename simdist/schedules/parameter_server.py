@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -12,6 +12,7 @@ from torch import Tensor
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import weigh_labels
+from simdist.parallelism.pass_order import PassOrder, compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PipelineStep
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.parallelism.worker_state import StepGradients
@@ -61,6 +62,18 @@ class UnshardedPasses:
         weights = await weigh_labels(job, worker, step, data_shard)
         objective = weights.apply(job.objective(step, self.micros, data_shard, counts_unlabeled=True))
         return worker.ops.gradients(objective, params, buffers | mutable)
+
+
+def iter_segment_simulations(
+    job: Job, worker: Worker, passes: PassOrder, scales: CostScales | None, backward_passes: int = 1
+) -> Iterator[Coroutine[Any, Any, None]]:
+    """Yield a coroutine for each forward and backward segment of a micro-batch, which simulates its compute time."""
+    float8 = job.precision.float8
+    for segment in passes.forward:
+        yield compute_forward(worker, segment.scale(scales), job.computes_in, float8)
+    for segment in passes.backward * backward_passes:
+        if segment.runs:
+            yield compute_backward(worker, segment.scale(scales), job.computes_in, job.activation_checkpointing, float8)
 
 
 class ServerProgram(ReplicaProgram):

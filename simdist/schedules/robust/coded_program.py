@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
@@ -18,14 +17,13 @@ from torch import Tensor
 
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
-from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
 from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState, count_bytes
-from simdist.schedules.parameter_server import SERVER, ServerProgram, UnshardedPasses
+from simdist.schedules.parameter_server import SERVER, ServerProgram, UnshardedPasses, iter_segment_simulations
 from simdist.schedules.robust.coding_schemes import CodingScheme, Task
 
 #: Sent in place of a round number to stop a worker.
@@ -223,20 +221,11 @@ class CodedProgram(ServerProgram):
 
     async def _simulate_passes(self, worker: Worker, batches: list[CostScales]) -> Message | None:
         """Simulate some micro-batches, but stop between FSDP units at a newer assignment, which is returned."""
-        job, passes = self.job, self.replica.layout.passes
-        forward = partial(compute_forward, worker, format=job.computes_in, float8=job.precision.float8)
-        backward = partial(compute_backward, worker, format=job.computes_in, float8=job.precision.float8)
-        checkpointing = job.activation_checkpointing
-        segments = []
         for scales in batches:
-            segments += [partial(forward, one.scale(scales)) for one in passes.forward]
-            segments += [
-                partial(backward, one.scale(scales), checkpointing=checkpointing) for one in passes.backward if one.runs
-            ]
-        for simulate in segments:
-            await simulate()
-            if (newer := await worker.poll("assignment")) is not None:
-                return newer
+            for simulation in iter_segment_simulations(self.job, worker, self.replica.layout.passes, scales):
+                await simulation
+                if (newer := await worker.poll("assignment")) is not None:
+                    return newer
         return None
 
     async def _compute_task(
