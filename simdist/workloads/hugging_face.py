@@ -288,15 +288,6 @@ def open_tokenizer(name: str, revision: str) -> Any:
     return tokenizer
 
 
-def save_tokenizer(name: str, revision: str, folder: Path) -> None:
-    """Write a model's tokenizer to ``folder``.
-
-    Raises:
-        InputError: If the model has no tokenizer.
-    """
-    open_tokenizer(name, revision).save_pretrained(folder)
-
-
 def save_byte_tokenizer(folder: Path) -> None:
     """Write a tokenizer whose token IDs are the UTF-8 bytes of the text to ``folder``."""
     create_byte_tokenizer().save_pretrained(folder)

@@ -300,7 +300,7 @@ class Transformers(Workload):
         if name != BYTES:
             # A model that trains on token files need not have a tokenizer.
             with suppress(InputError) if pretokenized else nullcontext():
-                hugging_face.save_tokenizer(name, self._tokenizer_revision, folder)
+                hugging_face.open_tokenizer(name, self._tokenizer_revision).save_pretrained(folder)
         elif not pretokenized:
             hugging_face.save_byte_tokenizer(folder)
 

@@ -6,7 +6,6 @@ example would depend on which examples were loaded before it, and therefore on t
 
 from __future__ import annotations
 
-import pickle
 import random
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -18,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from simdist.workloads.rng import GENERATOR_TYPES
+from simdist.workloads.rng import GENERATOR_TYPES, generator_checksum
 
 #: Packages that are not searched: they use the global RNGs, and their modules are large.
 _SKIPPED_PACKAGES = frozenset({"torch", "numpy", "random", "builtins", "collections", "functools", "typing", "abc"})
@@ -38,21 +37,9 @@ class UserGenerators:
     def __init__(self, *roots: Any) -> None:
         self._generators = list(_find_generators(roots))
 
-    def states(self) -> list[bytes]:
+    def states(self) -> list[int]:
         """Return a snapshot of the generators' states that supports ``==``."""
-        return [pickle.dumps(_state(generator)) for generator in self._generators]
-
-
-def _state(generator: Any) -> Any:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy()
-    if isinstance(generator, np.random.Generator):
-        return generator.bit_generator.state
-    if isinstance(generator, np.random.BitGenerator):
-        return generator.state
-    if isinstance(generator, random.SystemRandom):
-        return None  # stateless, and never reproducible
-    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+        return list(map(generator_checksum, self._generators))
 
 
 def _find_generators(roots: Iterable[Any]) -> Iterator[Any]:

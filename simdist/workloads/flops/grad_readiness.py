@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -47,12 +47,11 @@ class Completions:
     def watching(self) -> Iterator[None]:
         """Install the gradient hooks for the duration of the context."""
         # A leaf's hook fires once per backward call, after all contributions have been summed.
-        hooks = [x.register_hook(partial(self._record, name)) for name, x in self._leaves.items() if x.requires_grad]
-        try:
+        with ExitStack() as hooks:
+            for name, x in self._leaves.items():
+                if x.requires_grad:
+                    hooks.enter_context(x.register_hook(partial(self._record, name)))
             yield
-        finally:
-            for hook in hooks:
-                hook.remove()
 
     def _record(self, name: str, _: Tensor) -> None:
         # Reentrant checkpointing calls backward per segment, so a shared parameter can fire again. Keep the last.

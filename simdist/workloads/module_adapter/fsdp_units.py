@@ -201,7 +201,7 @@ def _measure_pass(
 ) -> _PassStats:
     tracker = UnitTracker(module, names)
     forward, backward = FlopCounter(tracker.current_part), FlopCounter(tracker.current_part)
-    completions = Completions(params, backward, tracker.latest_part)
+    completions = Completions(params, backward, lambda: tracker.latest_part)
     #: Unit -> (part that last saved a tensor for backward, that part's FLOPs and spared FLOPs at that time).
     last_saved: dict[str, tuple[int, float, float]] = {}
     saved: dict[int, int] = {}

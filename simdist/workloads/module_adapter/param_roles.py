@@ -23,7 +23,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -83,14 +83,12 @@ class _Operand(NamedTuple):
 @contextmanager
 def unfreeze_parameters(module: nn.Module) -> Iterator[None]:
     """Temporarily set ``requires_grad`` on frozen parameters, so that they appear in the autograd graph."""
-    frozen = [x for x in module.parameters() if not x.requires_grad]
-    try:
-        for x in frozen:
-            x.requires_grad_()
+    with ExitStack() as restore:
+        for x in module.parameters():
+            if not x.requires_grad:
+                restore.callback(x.requires_grad_, False)
+                x.requires_grad_()
         yield
-    finally:
-        for x in frozen:
-            x.requires_grad_(False)
 
 
 def infer_roles(
@@ -230,9 +228,8 @@ class _Graph:
 
     def operands(self, leaf: Tensor) -> set[_Operand]:
         """Return the uses of a parameter, following views and concatenations of parameters."""
-        start = self._leaves.get(id(leaf))
         uses: set[_Operand] = set()
-        stack = [(start, False)] if start is not None else []
+        stack = [(self._leaves.get(id(leaf)), False)]
         seen: set[Any] = set()
         while stack:
             producer, transposed = stack.pop()
@@ -246,9 +243,8 @@ class _Graph:
 
     def operands_of_derived(self, leaf: Tensor) -> set[_Operand]:
         """Return the matmuls and convolutions whose weight is derived from ``leaf`` and has the same size."""
-        start = self._leaves.get(id(leaf))
         uses: set[_Operand] = set()
-        stack = [(start, False)] if start is not None else []
+        stack = [(self._leaves.get(id(leaf)), False)]
         seen: set[Any] = set()
         while stack:
             producer, transposed = stack.pop()

@@ -13,7 +13,7 @@ import os
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -200,13 +200,11 @@ def intercept_units(points: SplitPoints, caller: UnitCaller | None = None) -> It
         return call(*args, **kwargs) if caller is None else caller(name, call, args, kwargs)
 
     # Unlike ``forward``, ``_call_impl`` includes the unit's hooks, which may compute its weights.
-    for name, unit in points.units.items():
-        vars(unit)["_call_impl"] = partial(call_unit, name, unit)
-    try:
+    with ExitStack() as restore:
+        for name, unit in points.units.items():
+            vars(unit)["_call_impl"] = partial(call_unit, name, unit)
+            restore.callback(vars(unit).pop, "_call_impl", None)
         yield
-    finally:
-        for unit in points.units.values():
-            vars(unit).pop("_call_impl", None)
 
 
 def list_tensors(tree: Any) -> list[Tensor]:

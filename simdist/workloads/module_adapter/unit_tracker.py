@@ -59,7 +59,8 @@ class UnitTracker:
         self._starts: list[int] = []
         self._owners: list[int] = []
         self._seen = 0
-        self._latest = 0
+        #: The index in :attr:`parts` of the piece of an FSDP unit's call that ran most recently.
+        self.latest_part = 0
 
     @contextmanager
     def track(self) -> Iterator[None]:
@@ -73,10 +74,6 @@ class UnitTracker:
                 hooks.enter_context(unit.register_forward_hook(partial(self._leave, name), always_call=True))
             yield
 
-    def latest_part(self) -> int:
-        """Return the index in :attr:`parts` of the piece of an FSDP unit's call that ran most recently."""
-        return self._latest
-
     def current_part(self) -> int:
         """Return the index in :attr:`parts` of the piece of an FSDP unit's call now running, forward or backward."""
         running = len(self.parts) - 1
@@ -84,7 +81,7 @@ class UnitTracker:
             node = torch._C._current_autograd_node()
             running = running if node is None else self._part_of_node(node._sequence_nr())
         self._claim(running)
-        self._latest = running
+        self.latest_part = running
         return running
 
     def _claim(self, part: int) -> None:
@@ -99,7 +96,7 @@ class UnitTracker:
     def _part_of_node(self, sequence_nr: int) -> int:
         index = bisect_right(self._starts, sequence_nr)
         # AccumulateGrad nodes have no regular sequence number; attribute them to the part that ran last.
-        return self._owners[index - 1] if index and sequence_nr < self._seen else self._latest
+        return self._owners[index - 1] if index and sequence_nr < self._seen else self.latest_part
 
     def _enter(self, name: str, _: nn.Module, args: Any, kwargs: Any) -> None:
         self.current_part()
