@@ -49,7 +49,11 @@ class FedAvg(FederatedSchedule):
         return notes + describe_excess_attackers(rule.name, attackers, rule.count_tolerated(slots), slots)
 
     def program(self, job: Job) -> FederatedProgram:
-        return FederatedProgram(job, self) if self.aggregator is None else RobustFedAvgProgram(job, self)
+        return FedAvgProgram(job, self) if self.aggregator is None else RobustFedAvgProgram(job, self)
+
+
+class FedAvgProgram(FederatedProgram):
+    """The program of the FedAvg server and its clients."""
 
 
 class RobustFedAvgProgram(FederatedProgram):
