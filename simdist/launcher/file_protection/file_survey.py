@@ -172,6 +172,7 @@ def _translate_mode(path: str, status: os.stat_result) -> int:
 
 def _find_existing(path: str) -> str:
     """Return ``path``, or the nearest directory above it if the script has yet to create it."""
+    path = os.path.abspath(path)  # The parents of a relative path end in "", which never exists.
     while not os.path.exists(path):
         path = os.path.dirname(path)
     return path
