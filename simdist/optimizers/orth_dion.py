@@ -85,8 +85,8 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
         form: a preset. ``paper`` keeps all defaults. ``momentum`` sets ``error_feedback: code``, ``beta: 0.5`` and
-            ``scale: spectral``. With spectral scaling in both runs, this preset trains small models better than the
-            ``paper`` error feedback does (docs/findings.md).
+            ``scale: spectral``. With spectral scaling in both runs, this preset trains better than our reading of the
+            ``paper`` error feedback, on models hundreds of times smaller than the paper's (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"

@@ -190,7 +190,7 @@ def weigh_ranking(
     """Compare the rows of a ranking that have a multiplier.
 
     Args:
-        study: gives a row the multiplier of the method with its settings, or else of that with its label.
+        study: gives a row the multiplier of the method with its label, or else of that with its settings.
         values: the user's multipliers by row, which take precedence. Without a study, they refer to AdamW.
 
     Raises:

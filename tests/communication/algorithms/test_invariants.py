@@ -172,7 +172,7 @@ ROUNDS = {
 
 @pytest.mark.parametrize("name", REGISTERED)
 def test_round_counts_for_eight_ranks_match_the_docs(name: str) -> None:
-    """The table of docs/collectives.md."""
+    """The counts in docs/collectives.md and the algorithms' docstrings."""
     plan = plan_named(name).on(GroupShape.flat(8))
     assert {op: sum(repeat for _, repeat in plan.rounds(op, 800, 8)) for op in OPS} == ROUNDS[name]
 
