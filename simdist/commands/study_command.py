@@ -7,6 +7,7 @@ from typing import Any
 
 from simdist.commands.options import SweepOptions
 from simdist.commands.report_command import report_command
+from simdist.machine.progress_bars import show_progress_bars
 from simdist.named_config import to_plain_data
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import KINDS
@@ -31,7 +32,8 @@ def study_command(study: StudySettings, out: Path | None, options: SweepOptions)
         run_study(study, folder, options.parallel, options.ray_address, board=board, publish=publish)
     print(f"Study folder: {folder}\n")
     trusted = to_plain_data(study, KINDS)
-    found = report_command(
-        [folder], None, target=study.target, verbose=options.verbose, trusted=trusted, retime=study.networks
-    )
+    with show_progress_bars(not options.quiet):
+        found = report_command(
+            [folder], None, target=study.target, verbose=options.verbose, trusted=trusted, retime=study.networks
+        )
     return {"folder": str(folder), **found}

@@ -11,6 +11,7 @@ from rich.console import Console
 from simdist.commands.options import SweepOptions
 from simdist.commands.output import format_optional
 from simdist.errors import InputError, RunError
+from simdist.machine.progress_bars import show_progress_bars
 from simdist.machine.terminal import get_width, print_notice, wrap
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.staging import open_output, open_results
@@ -76,7 +77,7 @@ def sweep_command(
     if not (retime or report):
         return result
     # For a URL, the copy above held only the metadata of runs that had already finished.
-    with open_results(out, print_notice) as place:
+    with open_results(out, print_notice) as place, show_progress_bars(not options.quiet):
         for point in runner.match_renamed(points, sweep, place.local_folder).values():
             runner.relabel(place.local_folder / point.name, point.scenario.label)
         if retime:

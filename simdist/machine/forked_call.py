@@ -12,6 +12,8 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Generic, TypeVar
 
+from simdist.machine.progress_bars import track
+
 S = TypeVar("S")
 T = TypeVar("T")
 
@@ -46,12 +48,16 @@ def start_forked(function: Callable[[], T], niceness: int = 0) -> Callable[[], T
     return wait
 
 
-def map_on_two_cores(function: Callable[[S], T], items: Sequence[S]) -> list[T]:
-    """Return ``function`` of each item, of which :func:`start_forked` computes the second half."""
+def map_on_two_cores(function: Callable[[S], T], items: Sequence[S], description: str) -> list[T]:
+    """Return ``function`` of each item, of which :func:`start_forked` computes the second half.
+
+    Args:
+        description: the title of the progress bar, which follows the first half.
+    """
     calls: list[Callable[[], T]] = [partial(function, item) for item in items]
     half = (len(calls) + 1) // 2
     wait = start_forked(partial(_call_all, calls[half:])) if calls[half:] else list
-    return [*_call_all(calls[:half]), *wait()]
+    return [call() for call in track(calls[:half], description)] + wait()
 
 
 class ForkedBatches(Generic[T]):

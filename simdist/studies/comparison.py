@@ -11,6 +11,7 @@ from typing import Any
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.progress_bars import track
 from simdist.named_config import to_plain_data
 from simdist.results.compare.assumptions import format_changes, list_changes, split_request
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
@@ -128,7 +129,8 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
 
     alone = {}
     obstacles = {}
-    for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
+    # Also those that miss the target, because the page offers easier ones.
+    for label, run in track(runs.items(), "Planning one site alone"):
         try:
             settings = override(simulator.read_settings(run), {"network.bandwidth": comparison.timings.common[-1]})
             if run.launched:

@@ -37,6 +37,6 @@ def test_the_child_does_not_use_the_thread_pool_of_the_parent(monkeypatch):
 @pytest.mark.parametrize("count", [0, 1, 2, 5])
 def test_another_process_maps_the_second_half(count, monkeypatch):
     monkeypatch.setattr(threading, "active_count", lambda: 1)
-    results = map_on_two_cores(lambda item: (item, os.getpid()), range(count))
+    results = map_on_two_cores(lambda item: (item, os.getpid()), range(count), "Mapping")
     assert [item for item, _ in results] == list(range(count))
     assert [item for item, process in results if process != os.getpid()] == list(range(count - count // 2, count))

@@ -21,6 +21,7 @@ from simdist.commands.options import (
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.gc_control import freeze_imports
+from simdist.machine.progress_bars import show_progress_bars
 from simdist.machine.terminal import print_notice
 
 app = typer.Typer()
@@ -258,7 +259,7 @@ def report(
     recorded = {"--retime": retime, "--figure": figure, "--verbose": verbose}
     for option in (option for option, value in (planning if model is None else recorded).items() if value):
         raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
-    with open_all_results(paths, out, print_notice) as (sources, shown):
+    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars():
         if model is not None:
             from simdist.commands.report_real_size import real_size_command
             from simdist.runs.measured_step import parse_measured_step

@@ -270,7 +270,8 @@ def embed_figures(figures: Sequence[ReportFigure], folder: Path) -> dict[str, di
     """Save the drawn figures, and return their ``svg`` and ``pdf`` as data URLs by name, for a self-contained page."""
     drawn = {one.name: one.figure for one in figures if one.figure is not None}
     images = {}
-    for name, files in zip(drawn, map_on_two_cores(render_figure, [*drawn.values()]), strict=True):
+    rendered = map_on_two_cores(render_figure, [*drawn.values()], "Saving figures")
+    for name, files in zip(drawn, rendered, strict=True):
         write_figure_files(files, folder / name)
         images[name] = {
             suffix: f"data:{kind};base64,{base64.b64encode(files[suffix]).decode('ascii')}"

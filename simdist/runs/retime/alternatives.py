@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
+from simdist.machine.progress_bars import track
 from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Alternative, Comparison
@@ -72,7 +73,8 @@ def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> li
     subjects = find_subjects(comparison.shown_runs)
     shares_connections = may_share_connections({*given, *subjects})
     alternatives = []
-    for variation in _list_variations([*settings.values()], simulator.sends_updates):
+    variations = [*_list_variations([*settings.values()], simulator.sends_updates)]
+    for variation in track(variations, "Testing other assumptions"):
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
             if variation.key not in subjects and any(changes.values()):

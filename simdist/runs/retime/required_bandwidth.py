@@ -17,6 +17,7 @@ from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.progress_bars import track
 from simdist.results.compare.comparison import Comparison
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.repetition import get_repetition
@@ -83,7 +84,7 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
     curves: dict[tuple[tuple[StepOps, ...], str], UtilizationCurve] = {}
     given = {key: [value] for key, value in changes.items()}
     with block_scenario_imports(changes):
-        for run in runs:
+        for run in track(runs, "Finding the required bandwidths"):
             try:
                 with reject_time_overflow(run.path):
                     scenario = override(read_shown_config(run, given), changes)

@@ -127,7 +127,7 @@ class RetimingResults:
 def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str]:
     """Apply :func:`retime_run` to each run, on two cores, and return the distinct notes."""
     # A retiming replaces its folder atomically, so it is safe to repeat if the second process fails.
-    notes = map_on_two_cores(lambda run: retime_run(run, over).notes, runs)
+    notes = map_on_two_cores(lambda run: retime_run(run, over).notes, runs, "Retiming")
     return [*dict.fromkeys(note for own in notes for note in own)]
 
 
