@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from operator import itemgetter
 
-from analysis.benchmarks.case import ROOT, Case, Metric, Question, Side, Size, side_command
+from analysis.benchmarks.case import Case, Metric, Question, Side, Size, side_command
+from analysis.benchmarks.sides.releases import MISSING, TREES
 
-RELEASE = "d2bd25c4"
-SIDES = {"0.6.0": RELEASE, "this tree": "."}
 ROWS = {
     "CPU time of a step of each of the ladder's compressed methods, width 80": Metric("Value", itemgetter("seconds")),
     "Percent of the core's matmul rate in those steps": Metric("Value", itemgetter("matmul_percent"), ""),
@@ -20,7 +19,7 @@ def case(size: Size) -> Case:
     width = 20 if size.quick else 80
     sides = (
         Side(name, side_command("study_step", commit, width, "{scratch}"), "the stacked engine", threads=1)
-        for name, commit in SIDES.items()
+        for name, commit in TREES.items()
     )
     return Case(
         name="study_step",
@@ -28,6 +27,6 @@ def case(size: Size) -> Case:
         sides=tuple(sides),
         questions=tuple(Question(title, "this tree", "0.6.0", (metric,)) for title, metric in ROWS.items()),
         rounds=size.rounds,
-        agree=(tuple(SIDES),),
-        missing=None if (ROOT / ".git").exists() else "needs the repository's history",
+        agree=(tuple(TREES),),
+        missing=MISSING,
     )

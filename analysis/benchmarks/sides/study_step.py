@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
 import timeit
@@ -14,6 +13,8 @@ from typing import Any
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from analysis.benchmarks.sides.releases import prepare_tree
 
 COMPRESSED = ("1-bit Muon", "4-bit Orth-Dion", "2-bit MuLoCo")
 #: The timed steps are one round of MuLoCo. The last step evaluates, and is not timed.
@@ -83,8 +84,5 @@ def count_demo(scratch: Path) -> dict[str, int]:
 
 if __name__ == "__main__":
     commit, width, folder = sys.argv[1:]
-    if commit != ".":  # simdist is imported only after this
-        archive = subprocess.check_output(["git", "archive", commit, "simdist"])
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        sys.path.insert(0, folder)
+    sys.path.insert(0, str(prepare_tree(commit, Path(folder))))  # simdist is imported only after this
     print(json.dumps(time_ladder(int(width), Path(folder)) | count_demo(Path(folder))))

@@ -1,0 +1,36 @@
+"""Time a release's ``simdist demo``, and its phases: ``demo COMMIT|. SCRATCH [OPTION ...]``."""
+
+from __future__ import annotations
+
+import compileall
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from analysis.benchmarks.sides.releases import prepare_tree
+
+
+def time_demo(tree: Path, work: Path, options: list[str]) -> dict[str, float]:
+    """Return the wall seconds of the command, of its part until the last run has ended, and of the rest."""
+    compileall.compile_dir(tree / "simdist", quiet=1)
+    command = [sys.executable, "-m", "simdist", "demo", *options]
+    environment = os.environ | {"PYTHONPATH": str(tree)}
+    start = time.perf_counter()
+    with subprocess.Popen(command, cwd=work, env=environment, stdout=subprocess.PIPE, text=True) as demo:
+        assert demo.stdout is not None
+        ends = [time.perf_counter() for line in demo.stdout if line.startswith("[")]
+    if demo.returncode:
+        sys.exit(demo.returncode)
+    seconds = time.perf_counter() - start
+    training = ends[-1] - start
+    return {"seconds": seconds, "training_seconds": training, "report_seconds": seconds - training}
+
+
+if __name__ == "__main__":
+    commit, folder, *options = sys.argv[1:]
+    work = Path(folder, "work")
+    work.mkdir()
+    print(json.dumps(time_demo(prepare_tree(commit, Path(folder)), work, options)))
