@@ -8,19 +8,16 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from functools import reduce
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import numpy as np
 from pydantic import AfterValidator
 
 from simdist.errors import InputError, suggest
+from simdist.network.array_types import Floats
 from simdist.network.lognormal import lognormal
 from simdist.settings import NonNegativeInt, PositiveFloat, Settings
 from simdist.units import Seconds
-
-if TYPE_CHECKING:
-    from simdist.network.array_types import Floats
-
 
 #: Minimum period in seconds. Every bandwidth change is a simulation event, and one transfer can span many.
 _MIN_PERIOD = 1e-6

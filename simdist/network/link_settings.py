@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from pydantic import model_validator
 
 from simdist.compat.keys import LinkAliases
+from simdist.network.array_types import Floats
 from simdist.network.bandwidth_variation import CombinedVariation, Jitter, Outage, OutageVariation, Variation
 from simdist.network.flow_simulator import WindowLimit
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.replay import build_trace_variation
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
 from simdist.units import Bytes, Rate, Seconds
-
-if TYPE_CHECKING:
-    from simdist.network.array_types import Floats
-
 
 #: Default window in bytes: half of Linux's maximum receive buffer (tcp_rmem: 6 MiB). The other half is reserved for
 #: overhead (tcp_adv_win_scale: 1).

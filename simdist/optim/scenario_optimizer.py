@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -33,9 +33,7 @@ from simdist.scenario.loading import load_scenario, override
 from simdist.schedules.every_step import EveryStep
 from simdist.schedules.local.local_sgd import LocalSGD
 from simdist.schedules.local.outer_loop import OuterLoopSchedule
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Task
+from simdist.workloads.workload import Task
 
 
 def build_optimizer(

@@ -7,16 +7,12 @@ these collectives are uncompressed, do not overlap with computation, and are rec
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
 
+from simdist.parallelism.job import Job
+from simdist.parallelism.pass_order import SegmentPass
 from simdist.program import Axis
 from simdist.program.transfer_labels import EXPERT_BACKWARD, EXPERT_FORWARD, cached_label
-
-if TYPE_CHECKING:
-    from simdist.parallelism.job import Job
-    from simdist.parallelism.pass_order import SegmentPass
 
 #: The ledger's name for each dtype that is sent unchanged.
 CODEC_NAMES = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,11 +11,9 @@ from torch import Tensor
 from simdist.compute_types import add_operators
 from simdist.parallelism.layout import Values
 from simdist.parallelism.pass_order import describe_recomputation
+from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
-
-if TYPE_CHECKING:
-    from simdist.parallelism.replica import Replica, WorkerState
 
 #: The purpose under which the passes and transfers are logged.
 PURPOSE = "batch_test"

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -32,10 +32,7 @@ from simdist.program import MeshShape, Worker, together
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.transfer_labels import DIAGNOSTIC, Wire
 from simdist.program.worker import UsageHint
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import ParamSpec, Unit
-
+from simdist.workloads.workload import ParamSpec, Unit
 
 Values = dict[str, Tensor]
 #: If a parameter has more elements than this, its flat buffer is handled one parameter at a time, because the saved

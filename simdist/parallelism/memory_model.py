@@ -22,14 +22,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from simdist.parallelism.layout import Layout
 from simdist.parallelism.pass_order import SegmentPass
-
-if TYPE_CHECKING:
-    from simdist.parallelism.layout import Layout
-    from simdist.parallelism.unit_layout import UnitLayout
-    from simdist.workloads.workload import Footprint
+from simdist.parallelism.unit_layout import UnitLayout
+from simdist.workloads.workload import Footprint
 
 
 class MemorySnapshot(NamedTuple):

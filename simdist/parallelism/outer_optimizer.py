@@ -7,7 +7,7 @@ mean change since then as a pseudo-gradient.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -21,9 +21,7 @@ from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker
 from simdist.program.offers import uniform
 from simdist.program.state_serialization import iter_tensors
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Unit
+from simdist.workloads.workload import Unit
 
 
 class OuterLoopState(NamedTuple):

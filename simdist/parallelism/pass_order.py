@@ -9,17 +9,15 @@ FSDP2 may still prefetch a skipped unit. A unit's gradients are complete after t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from simdist.compute_types import Checkpointing, MatmulDtype, PassOperators, derive_recomputation
+from simdist.parallelism.unit_layout import UnitLayout
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales, ForwardSegment
-
-if TYPE_CHECKING:
-    from simdist.parallelism.unit_layout import UnitLayout
-    from simdist.workloads.workload import Unit
+from simdist.workloads.workload import Unit
 
 
 class SegmentPass(NamedTuple):

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -38,10 +38,7 @@ from simdist.program import Worker
 from simdist.program.objective import MicroBatch, MicroBatchResult, Objective
 from simdist.program.offers import can_choose_units, choose_unit, uniform
 from simdist.program.program import Donation, Report
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Task
-
+from simdist.workloads.workload import Task
 
 #: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
 MAX_CONCURRENT_BATCHES = 3

@@ -10,11 +10,9 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import prod
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from simdist.parallelism.job import Job
-    from simdist.workloads.workload import ParamSpec
+from simdist.parallelism.job import Job
+from simdist.workloads.workload import ParamSpec
 
 #: A parameter leaves dimension 0 only if that is more than this many times as large with padding as another dimension.
 MIN_GAIN = 1.1

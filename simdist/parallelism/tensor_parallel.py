@@ -9,19 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import prod
-from typing import TYPE_CHECKING
 
 import torch
 
 from simdist.parallelism import expert_parallel
+from simdist.parallelism.job import Job
+from simdist.parallelism.pass_order import SegmentPass
+from simdist.parallelism.unit_layout import UnitLayout
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD, cached_label
 from simdist.workloads.tensor_split import SegmentCollectives, TensorCollective
-
-if TYPE_CHECKING:
-    from simdist.parallelism.job import Job
-    from simdist.parallelism.pass_order import SegmentPass
-    from simdist.parallelism.unit_layout import UnitLayout
 
 
 async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -> None:

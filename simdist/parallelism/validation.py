@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -12,9 +11,7 @@ from torch import Tensor
 from simdist.parallelism.layout import Values
 from simdist.program.program import Report
 from simdist.program.worker import WorkerOps
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Scores, Task
+from simdist.workloads.workload import Scores, Task
 
 
 def score_batches(ops: WorkerOps, task: Task, params: Values, buffers: Values, share: slice = slice(None)) -> Tensor:

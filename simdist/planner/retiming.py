@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from simdist.network import Topology
 from simdist.network.bottleneck_links import list_main_rates, scale_rates
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.replay.core import replay
+from simdist.runs.replay.recording import RecordedSteps
+from simdist.scenario import Scenario
 from simdist.timing.shared_results import SharedResults
-
-if TYPE_CHECKING:
-    from simdist.network import Topology
-    from simdist.runs.replay.recording import RecordedSteps
-    from simdist.scenario import Scenario
 
 
 class RecordedPlan(Protocol):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -12,9 +12,7 @@ from torch import Tensor
 from simdist.program.requests import Offer
 from simdist.program.state_serialization import DynamicState
 from simdist.program.suspend import issue_offer
-
-if TYPE_CHECKING:
-    from simdist.program.worker import Worker
+from simdist.program.worker import Worker
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -26,9 +26,7 @@ from simdist.network.traces.columns import (
     parse_rate_unit,
     parse_time_unit,
 )
-
-if TYPE_CHECKING:
-    from simdist.network.traces.config import BandwidthTrace
+from simdist.network.traces.config import BandwidthTrace
 
 TraceFormat: TypeAlias = Literal["csv", "columns", "mahimahi", "iperf3"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout
@@ -13,9 +13,7 @@ from simdist.parallelism.resharding.optimizer_states import reshard_optimizer_st
 from simdist.parallelism.resharding.tensors import Grid, NoteFn, gather_tensor, select
 from simdist.program import MeshShape
 from simdist.program.state_layout import split_rows
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Unit
+from simdist.workloads.workload import Unit
 
 
 def reshard_worker_states(old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:

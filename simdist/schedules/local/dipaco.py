@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 from torch import Tensor
@@ -25,9 +25,7 @@ from simdist.schedules.local.elastic_state import check_group_sizes
 from simdist.schedules.local.outer_loop import drop_trained
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Unit
+from simdist.workloads.workload import Unit
 
 
 class Module(NamedTuple):

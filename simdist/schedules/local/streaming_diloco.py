@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 from pydantic import model_validator
 
@@ -21,9 +21,7 @@ from simdist.schedules.local.diloco import DiLoCo
 from simdist.schedules.local.outer_loop import drop_trained
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import Fraction, NonNegativeInt, PositiveInt
-
-if TYPE_CHECKING:
-    from simdist.workloads.workload import Unit
+from simdist.workloads.workload import Unit
 
 
 class StreamingState(NamedTuple):
