@@ -257,48 +257,30 @@ class Replica(ReplicaPasses):
         ``reduced`` has the mean gradient shards by name and is emptied. ``reached`` flags the parameters that got a
         gradient; an empty dict means all. ``closure`` gives optimizers the loss and Hessian-vector products.
         """
-        return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)
+        job = self.job
+        layout = self.layout
+        stacked = layout._move_to_stacks(reduced)
 
+        def make_worker(a: Assignment) -> Worker:
+            # Diagnostics cover only matrices that are split across all shards.
+            handle = a.worker(layout.narrow_to_stack(worker, a).measuring(job.measures(step) and not a.whole))
+            return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
 
-async def update_stacks(
-    job: Job,
-    layout: Layout,
-    worker: Worker,
-    state: WorkerState,
-    reduced: Values,
-    reached: Values,
-    step: int,
-    donation: Donation | None,
-    closure: Closure | None,
-) -> tuple[list[Tensor], list[Any]]:
-    """Step the optimizers; return the new parameter shards and optimizer states, with one entry per parameter group.
-
-    ``reduced`` has the mean gradient shards by name, and is emptied to free memory early. ``reached`` flags the
-    parameters that got a gradient; an empty dict means all. ``donation`` is an optional permission to overwrite the
-    tensors of ``state`` in place. ``closure`` gives optimizers the loss and Hessian-vector products.
-    """
-    stacked = layout._move_to_stacks(reduced)
-
-    def make_worker(a: Assignment) -> Worker:
-        # Diagnostics cover only matrices that are split across all shards.
-        handle = a.worker(layout.narrow_to_stack(worker, a).measuring(job.measures(step) and not a.whole))
-        return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
-
-    states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)
-    updates = [
-        apply_update(
-            a, x, grad, rule, job.lr(a.rule, step), make_worker(a), select_donation(donation, a, grad, reached)
-        )
-        for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)
-    ]
-    del stacked
-    max_concurrent = MAX_CONCURRENT_BATCHES if layout.batched else None
-    results = await update_together(layout.assignments, updates, worker, max_concurrent)
-    if reached:
-        before = zip(state.params, state.rules, strict=True)
-        groups = zip(layout.assignments, before, results, strict=True)
-        results = [restore_unused_params(a, reached, old, new) for a, old, new in groups]
-    return [x for x, _ in results], [rule for _, rule in results]
+        states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)
+        updates = [
+            apply_update(
+                a, x, grad, rule, job.lr(a.rule, step), make_worker(a), select_donation(self.donation, a, grad, reached)
+            )
+            for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)
+        ]
+        del stacked
+        max_concurrent = MAX_CONCURRENT_BATCHES if layout.batched else None
+        results = await update_together(layout.assignments, updates, worker, max_concurrent)
+        if reached:
+            before = zip(state.params, state.rules, strict=True)
+            groups = zip(layout.assignments, before, results, strict=True)
+            results = [restore_unused_params(a, reached, old, new) for a, old, new in groups]
+        return [x for x, _ in results], [rule for _, rule in results]
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:

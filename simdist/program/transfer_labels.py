@@ -103,19 +103,5 @@ class Label:
         return self.purpose == DIAGNOSTIC
 
 
-@lru_cache(maxsize=4096)
-def cached_label(
-    purpose: str,
-    tensor: str,
-    wire: Wire,
-    encoding: str = "",
-    encode: CodingCost | None = None,
-    decode: CodingCost | None = None,
-    method: str = "",
-    options: ExchangeOptions = DEFAULT_OPTIONS,
-    scope: Scope | None = None,
-    owners: Owners | None = None,
-    padding: float = 0.0,
-) -> Label:
-    """Return a :class:`Label` (a transfer's logging and encoding metadata) with these fields, cached for speed."""
-    return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope, owners, padding)
+#: Returns a :class:`Label` (a transfer's logging and encoding metadata) with the given fields, cached for speed.
+cached_label = lru_cache(maxsize=4096)(Label)

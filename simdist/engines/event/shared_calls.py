@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
+from types import MethodType
 from typing import Any, NoReturn
 
 from simdist.communication.descriptors import CollectiveOp
@@ -161,21 +162,8 @@ def _axis_names(worker: Worker) -> tuple[str, ...]:
 
 def _summarize_argument(name: str, value: Any, values: list[Hashable]) -> Hashable:
     if name == "self":
-        return _Identity(value)
+        return MethodType(id, value)  # a bound method compares its object by identity, and keeps it alive
     if name == "worker":
         axes = tuple((parse_axis(axis.name)[0], axis.size, axis.label) for axis in _axes(value))
         return axes, value.count, value.measures, value.dealer and value.dealer.size, type(value.ops)
     return name if name == "step" else (name, summarize_shapes(value, values))
-
-
-class _Identity:
-    """A key that compares an object by identity and keeps it alive."""
-
-    def __init__(self, value: object) -> None:
-        self._value = value
-
-    def __hash__(self) -> int:
-        return id(self._value)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Identity) and other._value is self._value
