@@ -35,31 +35,18 @@ from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.program import Program
 from simdist.program.repeats import RepeatOffer
 from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScatter, Wave
-from simdist.program.worker import PackFn, UsageHint
-from simdist.program.worker_ops import SingleWorkerOps
+from simdist.program.worker_ops import EagerGradients, SingleWorkerOps
 
 META = torch.device("meta")
 #: The shapes that the dry runs of this process have computed.
 _SHAPES = MetaShapeCache()
 
 
-class MetaGradients:
+class MetaGradients(EagerGradients):
     """Placeholder gradients with the shapes of the parameters, created without running backward."""
 
     def __init__(self, gradients: Params, buffers: Params, tells: int, device: torch.device = META) -> None:
-        self._gradients = gradients
-        self._tells = tells
-        self._buffers = buffers
-        self._device = device
-
-    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
-        return pack(self._gradients)
-
-    def loss(self) -> Tensor:
-        return torch.ones((1 + self._tells,) if self._tells else (), device=self._device)
-
-    def buffers(self) -> Params:
-        return self._buffers
+        super().__init__(gradients, torch.ones((1 + tells,) if tells else (), device=device), buffers)
 
     def release(self) -> None:
         """Do nothing, since meta tensors have no storage."""

@@ -10,33 +10,13 @@ from torch import Tensor
 
 from simdist.engines.block_memory import BlockMemory
 from simdist.engines.collective_ops import select_chunk
-from simdist.engines.forward_backward import BackwardResult, compute_gradients, evaluate_batches
+from simdist.engines.forward_backward import compute_gradients, evaluate_batches
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
-from simdist.program.worker import PackFn, UsageHint
-from simdist.program.worker_ops import SingleWorkerOps
+from simdist.program.worker_ops import EagerGradients, SingleWorkerOps, UsageHint
 
 T = TypeVar("T")
-
-
-class EagerGradients:
-    """One worker's gradients, loss and updated buffers, computed immediately rather than lazily."""
-
-    def __init__(self, found: BackwardResult) -> None:
-        self._found = found
-
-    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
-        return pack(self._found.gradients)
-
-    def loss(self) -> Tensor:
-        return self._found.loss
-
-    def buffers(self) -> Params:
-        return self._found.buffers
-
-    def release(self) -> None:
-        self._found.gradients.clear()
 
 
 class InlineOps(SingleWorkerOps):
@@ -71,7 +51,7 @@ class InlineOps(SingleWorkerOps):
         return make(self.index)
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> EagerGradients:
-        return EagerGradients(compute_gradients(objective, params, buffers, self.index))
+        return EagerGradients(*compute_gradients(objective, params, buffers, self.index))
 
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         rank, count = self._evaluation_share

@@ -45,6 +45,27 @@ class Gradients(Protocol):
         """Free the per-parameter gradients to save memory. They can then no longer be read with :meth:`packed`."""
 
 
+class EagerGradients:
+    """One worker's gradients, loss and updated buffers, computed immediately rather than lazily."""
+
+    def __init__(self, gradients: Params, loss: Tensor, buffers: Params) -> None:
+        self._gradients = gradients
+        self._loss = loss
+        self._buffers = buffers
+
+    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
+        return pack(self._gradients)
+
+    def loss(self) -> Tensor:
+        return self._loss
+
+    def buffers(self) -> Params:
+        return self._buffers
+
+    def release(self) -> None:
+        self._gradients.clear()
+
+
 class WorkerOps(ABC):
     """Interface for a simulated rank's operations that need no communication, such as forward and backward."""
 

@@ -16,7 +16,6 @@ from simdist.compute_types import PassOperators
 from simdist.engines.codec_selection import format_request
 from simdist.engines.event.checkpoint_state import SavedWorker
 from simdist.engines.forward_backward import BackwardResult
-from simdist.engines.inline import EagerGradients
 from simdist.engines.lockstep import to_python_scalar
 from simdist.errors import ProgramError, SimdistError, trap_exit
 from simdist.program import Worker
@@ -25,6 +24,7 @@ from simdist.program.program import Program
 from simdist.program.requests import Compute, Offer, Wave
 from simdist.program.state_serialization import CPU, copy_containers, from_plain, iter_tensors, to_plain
 from simdist.program.transfer_labels import Label
+from simdist.program.worker_ops import EagerGradients
 
 #: Returns the answer to an offer, or None to decline it.
 OfferHandler = Callable[[Any], "tuple[Any] | None"]
@@ -113,7 +113,7 @@ class WorkerRunner:
             self._gradients.append(result)
         if isinstance(result, BackwardResult):
             # The program clears the dict of gradients once it has packed them.
-            self.send((EagerGradients(result._replace(gradients=dict(result.gradients))),))
+            self.send((EagerGradients(dict(result.gradients), result.loss, result.buffers),))
         else:
             self.send(result and (result,))
 

@@ -10,7 +10,7 @@ stay in flight across updates.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -29,7 +29,7 @@ from simdist.program.forward_segment import CostScales
 from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
 from simdist.program.repeats import RepeatedLoop
-from simdist.program.worker import Gradients, PackFn, UsageHint
+from simdist.program.worker_ops import EagerGradients, Gradients
 from simdist.workloads.stages import StagePass, Tensors
 
 
@@ -58,28 +58,9 @@ class PipelineStep:
     delay: int = 0
 
 
-class StageGradients(NamedTuple):
-    """A stage's unreduced gradients of one step, as :class:`simdist.program.worker.Gradients`.
-
-    Attributes:
-        value: The loss, or zero before the last stage, extended as ``Objective.tracked_params`` describes.
-    """
-
-    gradients: Values
-    value: Tensor
-    new_buffers: Values
-
-    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
-        return pack(self.gradients)
-
-    def loss(self) -> Tensor:
-        return self.value
-
-    def buffers(self) -> Values:
-        return self.new_buffers
-
-    def release(self) -> None:
-        self.gradients.clear()
+#: A stage's unreduced gradients of one step. The loss is zero before the last stage, and is extended as
+#: ``Objective.tracked_params`` describes.
+StageGradients = EagerGradients
 
 
 class PartialPasses(Protocol):
