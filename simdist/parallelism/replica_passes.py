@@ -15,7 +15,6 @@ from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Values
 from simdist.parallelism.local_step import SharpnessAware
-from simdist.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
 from simdist.parallelism.streaming import UnitStream
@@ -108,16 +107,12 @@ class ReplicaPasses(ReplicaEvaluation):
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if resident is None else ():
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await self._simulate_forward(worker, segment.scale(scales))
+            await tensor_parallel.simulate_forward(worker, self.job, segment.scale(scales))
         for unit in self.layout.units:
             if any(piece.name not in full for piece in unit.pieces):
                 # FSDP2 never gathers a unit that is not called, but the module still needs its values.
                 full = await self.layout.gather(unit, local, worker.labelled("diagnostic", unit.name, "params")) | full
         return {name: self.job.precision.computing(x) for name, x in full.items()}
-
-    async def _simulate_forward(self, worker: Worker, segment: SegmentPass) -> None:
-        await compute_forward(worker, segment, self.job.computes_in, self.job.precision.float8)
-        await tensor_parallel.exchange_activations(worker, self.job, segment)
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
         """Flatten ``gradients`` into buckets for reduction; return ``{tuple of parameter layouts: flat gradients}``.
@@ -170,10 +165,7 @@ class ReplicaPasses(ReplicaEvaluation):
                 sender = worker.labelled("param_gather", needed.name, "params")
                 await (stream.gather(needed) if stream else self.layout.regather(needed, local, sender))
             if segment.runs and computes:
-                await compute_backward(
-                    worker, segment, self.job.computes_in, self.job.activation_checkpointing, self.job.precision.float8
-                )
-                await tensor_parallel.exchange_activation_grads(worker, self.job, segment)
+                await tensor_parallel.simulate_backward(worker, self.job, segment)
             if stream and segment.frees:
                 stream.free(unit)
             if not (segment.completes and packed):
@@ -284,7 +276,7 @@ class _StepPasses:
             for segment in layout.passes.forward:
                 for unit in segment.gathers:
                     await stream.gather(unit)
-                await replica._simulate_forward(worker, segment.scale(scales))
+                await tensor_parallel.simulate_forward(worker, replica.job, segment.scale(scales))
                 if segment.frees:
                     stream.free(segment.unit)
             packed = dict.fromkeys(buffer for unit in layout.units for buffer in unit.buffers)

@@ -14,23 +14,25 @@ import torch
 
 from simdist.parallelism import expert_parallel
 from simdist.parallelism.job import Job
-from simdist.parallelism.pass_order import SegmentPass
+from simdist.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
 from simdist.parallelism.unit_layout import UnitLayout
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD, cached_label
 from simdist.workloads.tensor_split import SegmentCollectives, TensorCollective
 
 
-async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the tensor- and expert-parallel collectives of ``segment``, a part of one FSDP unit's forward pass."""
+async def simulate_forward(worker: Worker, job: Job, segment: SegmentPass) -> None:
+    """Simulate the forward computation of ``segment``, and then any tensor- and expert-parallel collectives."""
+    await compute_forward(worker, segment, job.computes_in, job.precision.float8)
     await expert_parallel.exchange_tokens(job, segment)
     for collectives in _list_collectives(job, segment):
         await _repeat_elementwise(worker, job, TENSOR_FORWARD, segment, collectives.redundant[0])
         await _issue(job, TENSOR_FORWARD, segment.unit.name, collectives.forward)
 
 
-async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Simulate the tensor- and expert-parallel collectives of a model ``segment`` during backward and recomputation."""
+async def simulate_backward(worker: Worker, job: Job, segment: SegmentPass) -> None:
+    """Like :func:`simulate_forward`, for the backward pass and its recomputation."""
+    await compute_backward(worker, segment, job.computes_in, job.activation_checkpointing, job.precision.float8)
     await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())

@@ -20,7 +20,6 @@ from simdist.parallelism import tensor_parallel
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Layout, Values
-from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline import tied_weights
 from simdist.parallelism.pipeline.links import PlainLink, StageLink
 from simdist.parallelism.pipeline.stage_task import StageTask
@@ -242,8 +241,7 @@ class StagePasses:
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision.float8)
-            await tensor_parallel.exchange_activations(worker, self.job, segment)
+            await tensor_parallel.simulate_forward(worker, self.job, segment.scale(scales))
 
     @uniform
     async def _record_backward(self, worker: Worker, local: Values, scales: CostScales) -> None:
@@ -252,11 +250,4 @@ class StagePasses:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if segment.runs:
-                await compute_backward(
-                    worker,
-                    segment.scale(scales),
-                    self.job.computes_in,
-                    self.job.activation_checkpointing,
-                    self.job.precision.float8,
-                )
-                await tensor_parallel.exchange_activation_grads(worker, self.job, segment)
+                await tensor_parallel.simulate_backward(worker, self.job, segment.scale(scales))
