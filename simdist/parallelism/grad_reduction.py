@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -33,6 +33,15 @@ CompressionStates = dict[str, Any]
 #: The pending cross-replica reduction of a buffer that is already reduced over shards. Returns this worker's shards of
 #: the mean gradients and the new compression state.
 PendingReduction: TypeAlias = Callable[[], Coroutine[Any, Any, tuple[Values, CompressionStates]]]
+
+
+class _CompressionStep(NamedTuple):
+    """One worker's step of compression. States, such as residuals, are read from ``old`` and written to ``new``."""
+
+    worker: Worker
+    step: int
+    old: CompressionStates
+    new: CompressionStates
 
 
 @dataclass(frozen=True)
@@ -196,13 +205,13 @@ class Reduction:
         compresses = any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas"))
         if not (compresses or self.deferred or self.accumulated):
             return partial(self._average_plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
-        new: CompressionStates = {}
+        current = _CompressionStep(worker, step, memories, {})
         by_shards = [p for p in buffer if self.compressed("shards", p)]
         values: Values = {}
         plain = tuple(p for p in buffer if p not in by_shards)
         if by_shards:
             slices = self._slices(buffer, worker.ops.realize(packed))
-            values |= await self._compress("shards", {p: slices[p] for p in by_shards}, memories, new, worker, step)
+            values |= await self._compress("shards", {p: slices[p] for p in by_shards}, current)
             if plain:
                 flat = torch.cat([slices[p].flatten(-len(p.shape)) for p in plain], -1).flatten(-2)
                 values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, flat, worker), worker)
@@ -211,7 +220,7 @@ class Reduction:
         if self.accumulated:
             values = {name: self.accumulated[name].to(x.dtype) + x for name, x in values.items()}
         # A deferred reduction passes an empty buffer, so that no value is averaged over replicas.
-        return partial(self._average_compressed, () if self.deferred else buffer, values, memories, new, worker, step)
+        return partial(self._average_compressed, () if self.deferred else buffer, values, current)
 
     async def over_replicas(
         self,
@@ -237,7 +246,7 @@ class Reduction:
         if self.chosen.whole and not self.deferred:
             pieces = [piece for buffer in crossings for piece in buffer if self.compressed("replicas", piece)]
             compared = {piece: values[piece.name] for piece in pieces}
-            values |= await self._compress("replicas", compared, memories, new, worker, step)
+            values |= await self._compress("replicas", compared, _CompressionStep(worker, step, memories, new))
         return values, new
 
     async def average(
@@ -253,7 +262,8 @@ class Reduction:
             sender = worker.labelled(purpose, unit.name, "grads")
             for buffer in unit.buffers:
                 shards = {piece.name: values[piece.name] for piece in buffer}
-                crossings[buffer] = partial(self._average_compressed, buffer, shards, memories, {}, sender, step)
+                current = _CompressionStep(sender, step, memories, {})
+                crossings[buffer] = partial(self._average_compressed, buffer, shards, current)
         return await replace(self, deferred=False).over_replicas(crossings, memories, worker.labelled(purpose), step)
 
     async def _average_plain(
@@ -262,20 +272,14 @@ class Reduction:
         return await self.layout.average_buffer(buffer, flat, worker), {}
 
     async def _average_compressed(
-        self,
-        buffer: tuple[Piece, ...],
-        values: Values,
-        memories: CompressionStates,
-        new: CompressionStates,
-        worker: Worker,
-        step: int,
+        self, buffer: tuple[Piece, ...], values: Values, current: _CompressionStep
     ) -> tuple[Values, CompressionStates]:
         by_replicas = {p: values[p.name] for p in buffer if self.compressed("replicas", p)}
         if not self.chosen.whole:
-            values |= await self._compress("replicas", by_replicas, memories, new, worker, step)
+            values |= await self._compress("replicas", by_replicas, current)
         rest = tuple(p for p in buffer if p.synced and p not in by_replicas)
-        values |= await self.layout.average(rest, values, worker)
-        return values, new
+        values |= await self.layout.average(rest, values, current.worker)
+        return values, current.new
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
         """Split the reduce-scatter input ``flat`` into one gradient for each parameter listed in ``buffer``.
@@ -285,37 +289,19 @@ class Reduction:
         chunks = flat.unflatten(-1, (buffer[0].count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
-    async def _compress(
-        self,
-        axis: str,
-        gradients: Mapping[Piece, Tensor],
-        memories: CompressionStates,
-        new: CompressionStates,
-        worker: Worker,
-        step: int,
-    ) -> Values:
-        """Average ``gradients`` over the mesh axis ``axis`` with compression; return this rank's shards by name.
-
-        The compressors' states, such as error-feedback residuals, are read from ``memories`` and written to ``new``.
-        """
+    async def _compress(self, axis: str, gradients: Mapping[Piece, Tensor], current: _CompressionStep) -> Values:
+        """Average ``gradients`` over the mesh axis ``axis`` with compression; return this rank's shards by name."""
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
             groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x
-        calls = [self._compress_group(axis, group, memories, new, worker, step) for group in groups.values()]
+        calls = [self._compress_group(axis, group, current) for group in groups.values()]
         results = await together(*calls) if len(calls) > 1 else [await call for call in calls]
         return {name: mean for means in results for name, mean in means.items()}
 
-    async def _compress_group(
-        self,
-        axis: str,
-        gradients: Mapping[Piece, Tensor],
-        memories: CompressionStates,
-        new: CompressionStates,
-        worker: Worker,
-        step: int,
-    ) -> Values:
+    async def _compress_group(self, axis: str, gradients: Mapping[Piece, Tensor], current: _CompressionStep) -> Values:
+        worker, step, old, new = current
         keys = [f"{axis}/{piece.name}" for piece in gradients]
-        states = [memories[key] for key in keys]
+        states = [old[key] for key in keys]
         if axis == "replicas" and worker.mesh.replicas.size == 1:
             # A subgroup of one replica sends nothing, so it skips compression, like a mesh with one replica.
             new |= zip(keys, states, strict=True)
