@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import product
 from typing import Any
 
 import torch
@@ -59,6 +60,8 @@ class BlockCollective(ABC):
         self.outgoing: dict[int, list[Tensor]] = defaultdict(list)
         self.incoming: dict[int, list[TensorSpec]] = defaultdict(list)
         self.sums: list[BlockSum] = []
+        #: The encoded inputs of each group, unless the collective is a reduction.
+        self.payloads: list[Any] = []
         self.ops: tuple[CollectiveOp, ...] = ()
         size = _get_size(self.first)
         for position, request in enumerate(requests):
@@ -67,41 +70,47 @@ class BlockCollective(ABC):
                     f"worker {local[0]} requested {format_request(self.first)} but worker {local[position]} requested "
                     f"{format_request(request)}; expected equal shapes and dtypes: pad uneven shards"
                 )
-        self.prepare()
+        for group_index, group in enumerate(groups):
+            self.prepare(group_index, group)
 
     def record_descriptors(self, sent: PayloadSize) -> None:
         """Store the collective's bytes and compression costs in ``self.ops``; ``sent`` is one rank's input size."""
         self.ops = self.coder.ops(sent)
 
-    def tensor(self, group_index: int, rank: int) -> Tensor:
+    def tensor(self, group_index: int, rank: int) -> Any:
         """Return the collective's input from group rank ``rank`` of process group ``self.groups[group_index]``."""
-        x: Tensor = self.requests[self.local_position(group_index, rank)].tensor
-        return x.contiguous()
+        return self.requests[self.local_position(group_index, rank)].tensor
 
     def encode_input(self, group_index: int, rank: int) -> Payload:
         """Encode and return the collective's input from group rank ``rank`` of group ``self.groups[group_index]``."""
-        return self.coder.encode(self.tensor(group_index, rank), GroupRanks([rank]))
+        return self.coder.encode(self.tensor(group_index, rank).contiguous(), GroupRanks([rank]))
 
     def decode_payload(self, payload: Payload, rank: int) -> Tensor:
         """Decode ``payload``, the encoded input of group rank ``rank``, to the input's original shape and dtype."""
         return self.coder.decode(payload, self.first.tensor.shape, self.dtype, GroupRanks([rank]))
 
     @abstractmethod
-    def prepare(self) -> None:
-        """Encode the local workers' inputs, record their size, and list the tensors to exchange between processes."""
+    def prepare(self, group_index: int, group: BlockGroup) -> None:
+        """Encode a group's local inputs, record their size, and list the tensors to exchange between processes."""
 
     @abstractmethod
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        """Return the output of each local rank of one group, taking that group's tensors from ``arrived``."""
+
     def compute_outputs(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         """Return the collective's output for each local worker; ``arrived[p]`` yields the tensors from process p."""
+        result: list[Any] = [None] * len(self.requests)
+        for group_index, group in enumerate(self.groups):
+            for rank, x in zip(group.local, self.finish(group_index, group, arrived), strict=True):
+                result[self.local_position(group_index, rank)] = x
+        return result
 
 
 class BlockAllReduce(BlockCollective):
     """This process's part of a simulated all-reduce. Any lossy compression affects both the inputs and the sum."""
 
-    def prepare(self) -> None:
-        for group_index, group in enumerate(self.groups):
-            partial = self._sum_subtrees(group_index, group.local, group.list_subtrees(group.local))
-            self.sums.append(self.start_sum(group, partial))
+    def prepare(self, group_index: int, group: BlockGroup) -> None:
+        self.sums.append(self.start_sum(group, self._sum_subtrees(group_index, group)))
 
     def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
         """Start summing ``group``'s inputs across OS processes; return a handle that lists the messages to exchange.
@@ -110,33 +119,24 @@ class BlockAllReduce(BlockCollective):
         """
         return BlockSum(group, partial, self.dtype)
 
-    def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
-        """Sum the reduction's inputs over each ``(start, stop)`` range of ranks in ``nodes``, after any compression.
-
-        ``ranks`` are this process's ranks in ``self.groups[group_index]``. The ranges must partition ``ranks``.
-        """
-        running = self.requests[self.local_position(group_index, ranks[0])].tensor
+    def _sum_subtrees(self, group_index: int, group: BlockGroup) -> dict[Subtree, Tensor]:
+        """Sum the local inputs, after any compression, over each ``(start, stop)`` subtree that covers their ranks."""
+        ranks = group.local
+        nodes = group.list_subtrees(ranks)
+        running = self.tensor(group_index, ranks[0])
         if isinstance(running, RunningSum):
             self.record_descriptors(running.sent)
             return {node: running.subtrees.pop(node) for node in nodes}
         values = []
         for rank in ranks:
-            value, sent = self.coder.contribution(self.tensor(group_index, rank), GroupRanks([rank]))
+            value, sent = self.coder.contribution(self.tensor(group_index, rank).contiguous(), GroupRanks([rank]))
             self.record_descriptors(sent)
             values.append(value)
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
-    def finalize_sum(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Return the output for each of this process's ranks: the sum ``total`` after any averaging and compression."""
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        total = self.sums[group_index].total()
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
-
-    def compute_outputs(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        result: list[Any] = [None] * len(self.requests)
-        for group_index, group in enumerate(self.groups):
-            total = self.sums[group_index].total()
-            for rank, x in zip(group.local, self.finalize_sum(total, group), strict=True):
-                result[self.local_position(group_index, rank)] = x
-        return result
 
 
 class BlockReduceScatter(BlockAllReduce):
@@ -149,7 +149,8 @@ class BlockReduceScatter(BlockAllReduce):
 
         return BlockSum(group, partial, self.dtype, select if group.others else None)
 
-    def finalize_sum(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        total = self.sums[group_index].total()
         # The total has exactly one chunk per local rank.
         chunks = [select_chunk(total, self.first.dim, i, len(group.local)) for i in range(len(group.local))]
         # Nothing else reads the total of a running sum, so aligned chunks of it need no copy.
@@ -162,29 +163,22 @@ class BlockReduceScatter(BlockAllReduce):
 class BlockAllGather(BlockCollective):
     """An all-gather: every rank's encoded shard is sent to all ranks, and local ranks share one output tensor."""
 
-    def prepare(self) -> None:
-        self.payloads: list[dict[int, Payload]] = []
-        for group_index, group in enumerate(self.groups):
-            payloads = {rank: self.encode_input(group_index, rank) for rank in group.local}
-            self.payloads.append(payloads)
-            sample = payloads[group.local[0]]
-            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample)))
-            for block, remote_ranks in group.others.items():
-                self.outgoing[block] += [part for payload in payloads.values() for part in payload]
-                self.incoming[block] += [TensorSpec.of(part) for part in sample] * len(remote_ranks)
+    def prepare(self, group_index: int, group: BlockGroup) -> None:
+        payloads = {rank: self.encode_input(group_index, rank) for rank in group.local}
+        self.payloads.append(payloads)
+        sample = payloads[group.local[0]]
+        self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample)))
+        for block, remote_ranks in group.others.items():
+            self.outgoing[block] += [part for payload in payloads.values() for part in payload]
+            self.incoming[block] += [TensorSpec.of(part) for part in sample] * len(remote_ranks)
 
-    def compute_outputs(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        result: list[Any] = [None] * len(self.requests)
-        for group_index, group in enumerate(self.groups):
-            payloads = self.payloads[group_index]
-            parts = len(payloads[group.local[0]])
-            for block, remote_ranks in group.others.items():
-                for rank in remote_ranks:
-                    payloads[rank] = tuple(next(arrived[block]) for _ in range(parts))
-            gathered = self.combine([payloads[rank] for rank in range(group.size)])
-            for rank in group.local:
-                result[self.local_position(group_index, rank)] = gathered
-        return result
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        payloads = self.payloads[group_index]
+        parts = len(payloads[group.local[0]])
+        for block, remote_ranks in group.others.items():
+            for rank in remote_ranks:
+                payloads[rank] = tuple(next(arrived[block]) for _ in range(parts))
+        return [self.combine([payloads[rank] for rank in range(group.size)])] * len(group.local)
 
     def combine(self, payloads: Sequence[Payload]) -> Any:
         """Decode the encoded shards of all ranks and concatenate them into the all-gather's output."""
@@ -195,7 +189,7 @@ class BlockPartsGather(BlockAllGather):
     """An all-gather of a list of vectors per rank, which avoids copying them into and out of one flat buffer."""
 
     def encode_input(self, group_index: int, rank: int) -> Payload:
-        parts = self.requests[self.local_position(group_index, rank)].tensor.parts
+        parts = self.tensor(group_index, rank).parts
         return tuple(self.coder.encode(x.contiguous(), GroupRanks([rank]))[0] for x in parts)
 
     def combine(self, payloads: Sequence[Payload]) -> list[list[Tensor]]:
@@ -208,43 +202,34 @@ class BlockPartsGather(BlockAllGather):
 class BlockAllToAll(BlockCollective):
     """An all-to-all: chunk j of every rank's input is encoded separately and sent to rank j."""
 
-    def prepare(self) -> None:
-        #: For each group, the payloads by (source rank, destination rank).
-        self.payloads: list[dict[tuple[int, int], Payload]] = []
-        for group_index, group in enumerate(self.groups):
-            payloads: dict[tuple[int, int], Payload] = {}
-            for source in group.local:
-                slices = self.coder.slices(
-                    self.requests[self.local_position(group_index, source)].tensor, 0
-                ).contiguous()
-                self.slice = slices.shape[1:]
-                encoded = self.coder.encode(slices, GroupRanks([source]), slices=1)
-                for target in range(group.size):
-                    payloads[source, target] = tuple(part[target].clone() for part in encoded)
-            self.payloads.append(payloads)
-            sample = payloads[group.local[0], 0]
-            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample) * group.size))
-            for block, remote_ranks in group.others.items():
-                for source in group.local:
-                    for target in remote_ranks:
-                        self.outgoing[block] += list(payloads[source, target])
-                self.incoming[block] += [TensorSpec.of(part) for part in sample] * (
-                    len(remote_ranks) * len(group.local)
-                )
+    def prepare(self, group_index: int, group: BlockGroup) -> None:
+        # The payloads by (source rank, destination rank).
+        payloads: dict[tuple[int, int], Payload] = {}
+        for source in group.local:
+            slices = self.coder.slices(self.tensor(group_index, source), 0).contiguous()
+            self.slice = slices.shape[1:]
+            encoded = self.coder.encode(slices, GroupRanks([source]), slices=1)
+            for target in range(group.size):
+                payloads[source, target] = tuple(part[target].clone() for part in encoded)
+        self.payloads.append(payloads)
+        sample = payloads[group.local[0], 0]
+        self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(sample) * group.size))
+        for block, remote_ranks in group.others.items():
+            for source, target in product(group.local, remote_ranks):
+                self.outgoing[block] += list(payloads[source, target])
+            self.incoming[block] += [TensorSpec.of(part) for part in sample] * (len(remote_ranks) * len(group.local))
 
-    def compute_outputs(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        result: list[Any] = [None] * len(self.requests)
-        for group_index, group in enumerate(self.groups):
-            payloads = self.payloads[group_index]
-            parts = len(payloads[group.local[0], 0])
-            for block, remote_ranks in group.others.items():
-                for source in remote_ranks:
-                    for target in group.local:
-                        payloads[source, target] = tuple(next(arrived[block]) for _ in range(parts))
-            for target in group.local:
-                values = [self.decode_slice(payloads[source, target], source, target) for source in range(group.size)]
-                result[self.local_position(group_index, target)] = torch.cat(values, self.first.concat_dim)
-        return result
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        payloads = self.payloads[group_index]
+        parts = len(payloads[group.local[0], 0])
+        for block, remote_ranks in group.others.items():
+            for source, target in product(remote_ranks, group.local):
+                payloads[source, target] = tuple(next(arrived[block]) for _ in range(parts))
+        outputs = []
+        for target in group.local:
+            values = [self.decode_slice(payloads[source, target], source, target) for source in range(group.size)]
+            outputs.append(torch.cat(values, self.first.concat_dim))
+        return outputs
 
     def decode_slice(self, payload: Payload, source: int, target: int) -> Tensor:
         """Decode ``payload``, the chunk that rank ``source`` sent to rank ``target`` in this all-to-all."""
@@ -254,31 +239,24 @@ class BlockAllToAll(BlockCollective):
 class BlockBroadcast(BlockCollective):
     """This process's part of a simulated broadcast. Any lossy compression affects all outputs, even the root's."""
 
-    def prepare(self) -> None:
+    def prepare(self, group_index: int, group: BlockGroup) -> None:
         root = self.first.root
-        self.payloads: list[Payload] = []
-        for group_index, group in enumerate(self.groups):
-            rank = root if root in group.local else group.local[0]
-            payload = self.encode_input(group_index, rank)
-            self.payloads.append(payload)
-            self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(payload)))
-            for block, remote_ranks in group.others.items():
-                if root in group.local:
-                    self.outgoing[block] += list(payload)
-                elif root in remote_ranks:
-                    self.incoming[block] += [TensorSpec.of(part) for part in payload]
+        rank = root if root in group.local else group.local[0]
+        payload = self.encode_input(group_index, rank)
+        self.payloads.append(payload)
+        self.record_descriptors(PayloadSize.of(self.first.tensor, 0, payload_bytes(payload)))
+        for block, remote_ranks in group.others.items():
+            if root in group.local:
+                self.outgoing[block] += list(payload)
+            elif root in remote_ranks:
+                self.incoming[block] += [TensorSpec.of(part) for part in payload]
 
-    def compute_outputs(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
-        result: list[Any] = [None] * len(self.requests)
-        for group_index, group in enumerate(self.groups):
-            payload = self.payloads[group_index]
-            for block, remote_ranks in group.others.items():
-                if self.first.root in remote_ranks:
-                    payload = tuple(next(arrived[block]) for _ in payload)
-            x = _dense(self.decode_payload(payload, self.first.root))
-            for rank in group.local:
-                result[self.local_position(group_index, rank)] = x
-        return result
+    def finish(self, group_index: int, group: BlockGroup, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        payload = self.payloads[group_index]
+        for block, remote_ranks in group.others.items():
+            if self.first.root in remote_ranks:
+                payload = tuple(next(arrived[block]) for _ in payload)
+        return [_dense(self.decode_payload(payload, self.first.root))] * len(group.local)
 
 
 def _get_size(request: Collective) -> tuple[object, ...]:
@@ -291,7 +269,7 @@ def _dense(x: Tensor) -> Tensor:
     return x.clone(memory_format=torch.contiguous_format)
 
 
-BLOCK_COLLECTIVES: dict[type, Any] = {
+BLOCK_COLLECTIVES: dict[type, type[BlockCollective]] = {
     Reduce: BlockAllReduce,
     ReduceScatter: BlockReduceScatter,
     AllGather: BlockAllGather,

@@ -87,7 +87,4 @@ def start_collective(
     """Start a collective from all ranks' requests, or from a single request if only its size and cost are needed."""
     members = range(len(requests))
     group = BlockGroup(range(size), members, [members], 0)
-    joint: BlockCollective = BLOCK_COLLECTIVES[type(requests[0])](
-        requests, workers, [group], lambda number, place: place, coder
-    )
-    return joint
+    return BLOCK_COLLECTIVES[type(requests[0])](requests, workers, [group], lambda number, place: place, coder)
