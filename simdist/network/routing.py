@@ -12,12 +12,11 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, TypeAlias
+
+import networkx as nx
 
 from simdist.network.hub_routes import CostedPath, HubRoutes
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 RoutingPolicy: TypeAlias = Literal["shortest", "ecmp"]
 
