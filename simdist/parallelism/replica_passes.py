@@ -12,7 +12,7 @@ from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction
 from simdist.parallelism.job import Job
-from simdist.parallelism.label_weights import LabelWeights, weigh_labels
+from simdist.parallelism.label_weights import weigh_labels
 from simdist.parallelism.layout import Values
 from simdist.parallelism.local_step import SharpnessAware
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
@@ -51,8 +51,7 @@ class ReplicaPasses(ReplicaEvaluation):
         """
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
-        weights = await weigh_labels(self.job, worker, step, data_shard)
-        passes = _StepPasses(self, worker, state, step, data_shard, weights)
+        passes = _StepPasses(self, worker, state, step, data_shard)
         losses = await passes.run()
         if self.mutable_pieces:
             state = state._replace(params=self.layout.stack(passes.local))
@@ -198,13 +197,7 @@ class _StepPasses:
     """
 
     def __init__(
-        self,
-        replica: ReplicaPasses,
-        worker: Worker,
-        state: WorkerState,
-        step: int,
-        data_shard: int | None,
-        weights: LabelWeights,
+        self, replica: ReplicaPasses, worker: Worker, state: WorkerState, step: int, data_shard: int | None
     ) -> None:
         self.local = replica.local(state, state.params)
         self.reduced: Values = {}
@@ -214,7 +207,6 @@ class _StepPasses:
         self._worker = worker
         self._step = step
         self._data_shard = data_shard
-        self._weights = weights
         self._resident: dict[str, Any] = {}
         # A subclass may treat each micro-batch differently.
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
@@ -230,6 +222,7 @@ class _StepPasses:
         The terms sum to this rank's mean loss. A term may not be computed yet; ``worker.ops.realize`` computes it.
         """
         job = self._replica.job
+        self._weights = await weigh_labels(job, self._worker, self._step, self._data_shard)
         return await repeat_each(
             self._worker,
             job.rounds,
