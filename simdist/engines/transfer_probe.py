@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Generator, Hashable, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -111,9 +111,8 @@ class TransferProbe:
         """Answer the requests of one worker, and pause after each wave and while it waits for a message."""
         worker = replace(make_meta_worker(mesh, index, seed), ops=PlaceholderOps(index, self.block_results))
         worker.ops.offers_uniform_calls = self._shared is not None
-        coroutine = self._run_steps(worker)
         answers: tuple[Any, ...] | None = None
-        try:
+        with closing(self._run_steps(worker)) as coroutine, suppress(StopIteration):
             while True:
                 with nullcontext() if self._shared is None else self._mode:
                     wave = coroutine.send(answers)
@@ -127,10 +126,6 @@ class TransferProbe:
                             results[item] = yield from self._receive(index, request)
                     answers = tuple(results)
                 yield
-        except StopIteration:
-            return
-        finally:
-            coroutine.close()
 
     def _answer(self, request: Request, index: int = 0) -> Any:
         if isinstance(request, COLLECTIVES):
