@@ -132,10 +132,11 @@ class _Allocations:
     activations: float = 0.0
 
 
+@dataclass(eq=False)
 class MemoryTracker:
     """A tracker of one worker's memory through the forward, backward and optimizer phases of a step.
 
-    Args:
+    Attributes:
         footprints: Activation memory of each forward segment for one worker's batch. None counts as zero.
         ahead: Number of prefetched FSDP units.
         micros: Number of micro-batches per step.
@@ -144,25 +145,17 @@ class MemoryTracker:
         copies_shards: Whether the step also allocates a copy of the local shards, as torch's ``foreach`` optimizers do.
     """
 
-    def __init__(
-        self,
-        layout: Layout,
-        footprints: Sequence[Footprint] | None,
-        widths: ElementSizes,
-        ahead: int,
-        micros: int = 1,
-        reduces_last: bool = True,
-        update: float = 0.0,
-        copies_shards: bool = True,
-    ) -> None:
-        self._layout = layout
-        self._footprints = footprints
-        self._widths = widths
-        self._ahead = ahead
-        self._micros = micros
-        self._reduces_last = reduces_last
-        self._update = update
-        self._copies_shards = copies_shards
+    layout: Layout
+    footprints: Sequence[Footprint] | None
+    widths: ElementSizes
+    ahead: int
+    micros: int = 1
+    reduces_last: bool = True
+    update: float = 0.0
+    copies_shards: bool = True
+
+    def __post_init__(self) -> None:
+        layout = self.layout
         self._shards = layout.mesh.shards
         self._has_gather_buffers = self._shards > 1 and not layout.keeps_params
         self._keeps_gradients = layout.keeps_params and layout.sharding == "optimizer"
@@ -177,26 +170,26 @@ class MemoryTracker:
             skips_repeats: Whether to leave out the micro-batches that repeat an earlier one's values, except the last.
         """
         now = self._now
-        layout = self._layout
+        layout = self.layout
         trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:
-            now.ddp = trained * self._widths.own  # DDP's gradient buckets
+            now.ddp = trained * self.widths.own  # DDP's gradient buckets
         if layout.keeps_params:
             now.whole = {unit.name: self._count_resident_bytes(unit) for unit in layout.units}
         if self._keeps_gradients:
-            now.ddp = trained * self._widths.reduced
+            now.ddp = trained * self.widths.reduced
         micro = 0
-        while micro < self._micros:
+        while micro < self.micros:
             before = deepcopy(now)
-            reduces = micro == self._micros - 1 or not self._reduces_last
+            reduces = micro == self.micros - 1 or not self.reduces_last
             self._run(layout.passes.forward, micro, forward=True)
             self._run(layout.passes.backward, micro, forward=False, reduces=reduces)
             is_steady = skips_repeats and micro > 0 and now == before
-            micro = max(micro + 1, self._micros - 1) if is_steady else micro + 1
-        rows = sum(numels.grad_shards for numels in self._numels.values()) * self._widths.own
+            micro = max(micro + 1, self.micros - 1) if is_steady else micro + 1
+        rows = sum(numels.grad_shards for numels in self._numels.values()) * self.widths.own
         # The optimizer needs its shard of the gradients in its own dtype.
-        copies = self._copies_shards + (self._keeps_gradients and self._widths.reduced != self._widths.own)
-        self._record("optimizer", "", self._micros - 1, None, working=copies * rows + self._update)
+        copies = self.copies_shards + (self._keeps_gradients and self.widths.reduced != self.widths.own)
+        self._record("optimizer", "", self.micros - 1, None, working=copies * rows + self.update)
         return self._moments
 
     def _run(self, passes: Sequence[SegmentPass], micro: int, forward: bool, reduces: bool = True) -> None:
@@ -206,7 +199,7 @@ class MemoryTracker:
             for unit in segment.gathers:
                 self._gather(unit)
                 gathers.pop(0)
-            gather_buffers = [self._buffer(unit) for unit in gathers[: self._ahead]] if self._has_gather_buffers else []
+            gather_buffers = [self._buffer(unit) for unit in gathers[: self.ahead]] if self._has_gather_buffers else []
             if forward and self._has_gather_buffers and segment.gathers:
                 gather_buffers.append(self._buffer(segment.gathers[-1]))  # The unit's own all-gather buffer
             footprint = self._footprint(segment)
@@ -226,7 +219,7 @@ class MemoryTracker:
                 now.activations += footprint.kept
             elif footprint is not None:
                 # Tied weights, such as an embedding reused as the head, have only one gradient.
-                limit = self._grad_numel(segment.unit) * self._widths.working
+                limit = self._grad_numel(segment.unit) * self.widths.working
                 now.raw[segment.unit.name] = min(now.raw[segment.unit.name] + footprint.gradients, limit)
             if segment.frees:
                 now.whole.pop(segment.unit.name, None)
@@ -234,11 +227,11 @@ class MemoryTracker:
                 self._complete(segment.unit, micro, sum(gather_buffers), reduces)
         if not forward:
             now.buffer = now.activations = 0.0
-            if not self._layout.keeps_params:
+            if not self.layout.keeps_params:
                 now.whole.clear()
 
     def _gather(self, unit: UnitLayout) -> None:
-        widths = self._widths
+        widths = self.widths
         if self._shards > 1:
             self._now.whole.setdefault(unit.name, self._size(unit))
         elif widths.working != widths.own:
@@ -247,7 +240,7 @@ class MemoryTracker:
 
     def _count_resident_bytes(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's whole parameters, less the worker's shards of those without a master copy."""
-        widths = self._widths
+        widths = self.widths
         masters = self._numels[unit.name].grad_shards if widths.working != widths.own else 0.0
         narrower = self._count_frozen(unit) * (widths.own - (widths.frozen or widths.own))
         return self._size(unit) - (unit.shard_numel - masters) * widths.own + narrower
@@ -262,26 +255,26 @@ class MemoryTracker:
         numel = self._grad_numel(unit)
         if self._shards == 1:
             now.raw.pop(unit.name, None)
-            now.ddp += numel * self._widths.own if micro == 0 else 0.0
+            now.ddp += numel * self.widths.own if micro == 0 else 0.0
             return
         if self._keeps_gradients:
             now.raw.pop(unit.name, None)
             return
         numels = self._numels[unit.name]
         numel -= numels.local_grads
-        now.reduced += numels.local_grads * self._widths.own if micro == 0 else 0.0
+        now.reduced += numels.local_grads * self.widths.own if micro == 0 else 0.0
         if not reduces:
-            now.waiting += numel * self._widths.reduced if micro == 0 else 0.0
+            now.waiting += numel * self.widths.reduced if micro == 0 else 0.0
             now.raw.pop(unit.name, None)
             return
         if now.waiting:  # Added in place to the accumulated gradients
             now.raw.pop(unit.name, None)
-        now.buffer = numel * self._widths.reduced
+        now.buffer = numel * self.widths.reduced
         scattered = numels.grad_shards - numels.local_grads
-        now.reduced += scattered * self._widths.own if micro == 0 or self._reduces_last else 0.0
+        now.reduced += scattered * self.widths.own if micro == 0 or self.reduces_last else 0.0
         self._record("reduce", unit.name, micro, None, gather_buffers)
         now.raw.pop(unit.name, None)
-        now.waiting = max(0.0, now.waiting - numel * self._widths.reduced)
+        now.waiting = max(0.0, now.waiting - numel * self.widths.reduced)
 
     def _record(
         self, what: str, unit: str, micro: int, stretch: int | None, gather_buffers: float = 0.0, working: float = 0.0
@@ -296,15 +289,15 @@ class MemoryTracker:
         )
 
     def _footprint(self, segment: SegmentPass) -> Footprint | None:
-        return None if self._footprints is None or segment.stretch is None else self._footprints[segment.stretch]
+        return None if self.footprints is None or segment.stretch is None else self.footprints[segment.stretch]
 
     def _size(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's unsharded parameters, including padding."""
-        return self._numels[unit.name].params * self._widths.working
+        return self._numels[unit.name].params * self.widths.working
 
     def _buffer(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's all-gather buffers."""
-        return self._numels[unit.name].gathered * self._widths.working
+        return self._numels[unit.name].gathered * self.widths.working
 
     def _grad_numel(self, unit: UnitLayout) -> float:
         """Return the number of gradient elements in a unit, including padding."""
