@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,13 +20,11 @@ from torch.utils.data import TensorDataset, default_collate
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.workloads.data.dataset_items import as_sequence, copy_example, to_plain_containers
 from simdist.workloads.data.padding import is_tokenized
+from simdist.workloads.data.shards import DataShards, Indices
 from simdist.workloads.data.split import hash_tensors, review_coverage, split_indices
+from simdist.workloads.partition import Partition
 from simdist.workloads.rng import sample_indices, seed_global_rngs
 from simdist.workloads.user_rng_check import UserGenerators
-
-if TYPE_CHECKING:
-    from simdist.workloads.data.shards import DataShards, Indices
-    from simdist.workloads.partition import Partition
 
 #: Number of examples checked for determinism, twice before the run and then one per step.
 _NUM_CHECKED = 64

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -13,12 +12,10 @@ from torch.utils.data import TensorDataset
 
 from simdist.errors import InputError
 from simdist.program.random import stream
+from simdist.workloads.data.shards import DataShards, Indices
 from simdist.workloads.data.windows import VALIDATION_BATCH
+from simdist.workloads.partition import Partition
 from simdist.workloads.rng import sample_indices
-
-if TYPE_CHECKING:
-    from simdist.workloads.data.shards import DataShards, Indices
-    from simdist.workloads.partition import Partition
 
 
 def split_indices(

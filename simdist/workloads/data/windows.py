@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -11,12 +11,10 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.workloads.data.corpus import Corpus
+from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.token_files import Tokens
+from simdist.workloads.partition import Partition
 from simdist.workloads.rng import sample_indices
-
-if TYPE_CHECKING:
-    from simdist.workloads.data.shards import DataShards
-    from simdist.workloads.partition import Partition
 
 #: Validation batch size. It is fixed so that the validation loss does not depend on the training batch size.
 VALIDATION_BATCH = 8
