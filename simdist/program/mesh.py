@@ -64,7 +64,19 @@ class Axis:
         if not part and wire in (None, default.wire):
             return default
         tensor = f"{default.tensor}:{part}" if part else default.tensor
-        return cached_label(**vars(default) | {"tensor": tensor, "wire": wire or default.wire})
+        return cached_label(
+            default.purpose,
+            tensor,
+            wire or default.wire,
+            default.encoding,
+            default.encode,
+            default.decode,
+            default.method,
+            default.options,
+            default.scope,
+            default.owners,
+            default.padding,
+        )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:
         """All-reduce ``x`` with a deterministic sum. The result has the shape of ``x``.
