@@ -92,7 +92,8 @@ class BottleneckFinder:
         self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed")
         self._last_step = last_step or (summary.get("steps") if self._is_cut_off else None)
         self._routing = RoutingCache()
-        self._shared: dict[Hashable, SharedResults] = {}
+        #: By the ``routes`` of :meth:`list_step_ends`, the shared results of the latest search.
+        self.shared: dict[Hashable, SharedResults] = {}
         self._ends: dict[Hashable, list[float]] = {}
 
     def find(
@@ -113,11 +114,11 @@ class BottleneckFinder:
             InputError: if the settings do not suit the recording.
         """
         shared = shared or self._routing.get(conditions)
-        if self._shared.get(None) is not shared:
-            self._shared = {None: shared}
+        if self.shared.get(None) is not shared:
+            self.shared = {None: shared}
             self._ends = {}
         replayed = replayed or self._replay(conditions, shared, self._last_step)
-        return _Search(self, conditions, replayed, replayed.ledger if ledger is None else ledger, shared).run()
+        return _Search(self, conditions, replayed, replayed.ledger if ledger is None else ledger).run()
 
     def list_step_ends(
         self, conditions: HasTimingConfig, topology: Topology, steps: int, routes: Hashable, rates: Hashable
@@ -129,7 +130,7 @@ class BottleneckFinder:
         """
         key = repr(conditions.compute), steps, routes, rates
         if key not in self._ends:
-            shared = self._shared.setdefault(routes, SharedResults(self._shared[None].graphs))
+            shared = self.shared.setdefault(routes, SharedResults(self.shared[None].graphs))
             changed = Conditions.model_construct(
                 mesh=conditions.mesh, network=topology, compute=conditions.compute, overlap=conditions.overlap
             )
@@ -151,21 +152,13 @@ class _Links(NamedTuple):
 class _Search:
     """The bottleneck of a recording under one set of timing settings. Savings are fractions of the step time."""
 
-    def __init__(
-        self,
-        finder: BottleneckFinder,
-        conditions: HasTimingConfig,
-        replayed: Replay,
-        ledger: Ledger,
-        shared: SharedResults,
-    ) -> None:
+    def __init__(self, finder: BottleneckFinder, conditions: HasTimingConfig, replayed: Replay, ledger: Ledger) -> None:
         self._finder = finder
         self._conditions = conditions
         self._topology = conditions.network
         self._replayed = replayed
         self._ledger = ledger
         self._network = replayed.network
-        self._shared = shared
         self._all_links = frozenset(range(len(self._network.links)))
         self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
         self._links: dict[tuple[str, float | None], _Links] = {}
@@ -310,9 +303,8 @@ class _Search:
                 indices = self._all_links.difference(*known)
             else:
                 indices = find_links(self._topology, self._network, key, rate)
-            traffic = LinkTraffic(
-                self._topology, self._network, self._conditions.mesh.shape.sizes, indices, self._shared
-            )
+            mesh = self._conditions.mesh.shape
+            traffic = LinkTraffic(self._topology, self._network, mesh.sizes, indices, self._finder.shared[None])
             sizes = Counter[tuple[str, str, str]]()
             for entry, count in self._entries:
                 sizes[entry.tensor, entry.purpose, entry.axis] += count * traffic.count(entry)

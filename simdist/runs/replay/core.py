@@ -46,6 +46,10 @@ class RoutingCache:
             self._shared = SharedResults()
         return self._shared
 
+    def replay(self, recording: RecordedSteps, conditions: HasTimingConfig, **options: Any) -> Replay:
+        """Return :func:`replay` with the shared results that hold for ``conditions``."""
+        return replay(recording, conditions, shared=self.get(conditions), **options)
+
 
 def open_recording(recording: Recording | Sequence[StepOps]) -> RecordedSteps:
     """Return the steps of a stored recording on one mesh, or of a list of lockstep steps."""

@@ -14,6 +14,7 @@ from simdist.program.mesh_shape import MeshShape
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.replay.recording import ReplayOptions
 from simdist.timing.event.clock import EventClock
+from simdist.timing.event.reduced_clock import ReducedClock
 from simdist.timing.event.types import DIAGNOSTIC, Event
 from simdist.timing.event.worker_roles import Channel
 from simdist.timing.event.worker_symmetry import WorkerSymmetry
@@ -24,28 +25,21 @@ class ReplayAccounting(StepAccounting):
 
     Args:
         followed: the worker whose computations are events too, if any.
-        members: the workers that each simulated one stands for; by default, only itself.
 
     Attributes:
         ends: by step, when each worker finished it.
         event_counts: the number of events at the end of each step of the worker ``followed``.
     """
 
-    def __init__(
-        self,
-        mesh: MeshShape,
-        clock: EventClock,
-        options: ReplayOptions,
-        followed: int | None,
-        members: Mapping[int, Sequence[int]] | None = None,
-    ) -> None:
+    def __init__(self, mesh: MeshShape, clock: EventClock, options: ReplayOptions, followed: int | None) -> None:
         self.rows: list[dict[str, Any]] = []
         super().__init__(_make_ledger(mesh), clock, mesh.workers, lambda sent, row: self.rows.append(row))
         self.events: list[Event] = []
         self.ends: dict[int, list[float]] = defaultdict(lambda: [0.0] * mesh.workers)
         self.event_counts: list[int] = []
         self._followed = followed
-        self._members = members or {worker: [worker] for worker in range(mesh.workers)}
+        #: The workers that each simulated one stands for.
+        self._members = clock.members if isinstance(clock, ReducedClock) else {i: [i] for i in range(mesh.workers)}
         self._is_traced = options.trace is not None
         if options.last_step is not None:
             self.last_step = options.last_step

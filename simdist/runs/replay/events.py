@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain, zip_longest
 
 import numpy as np
@@ -56,7 +56,7 @@ class EventSteps(RecordedSteps):
     def __init__(self, log: EventLog) -> None:
         self._log = log
         #: The waves without their diagnostics.
-        self._waves = list(map(drop_diagnostics, log.waves))
+        self.waves = list(map(drop_diagnostics, log.waves))
         self._roles: dict[Hashable, WorkerRoles | None] = {}
 
     @property
@@ -72,7 +72,7 @@ class EventSteps(RecordedSteps):
 
     @cached_property
     def busiest_ops(self) -> list[StepOps]:
-        stages = [split_wave_stages(wave) if wave else () for wave in self._waves]
+        stages = [split_wave_stages(wave) if wave else () for wave in self.waves]
         steps = [tuple(chain.from_iterable(map(stages.__getitem__, own))) for own in self._split_steps(self.busiest)]
         count = self.count_steps()
         return steps[:count] + [()] * (count - len(steps))
@@ -86,7 +86,7 @@ class EventSteps(RecordedSteps):
 
     def identify_steps(self) -> Sequence[Hashable]:
         workers = [
-            [tuple(filter(self._waves.__getitem__, waves)) for _, waves in self._log.iter_steps(worker)]
+            [tuple(filter(self.waves.__getitem__, waves)) for _, waves in self._log.iter_steps(worker)]
             for worker in range(len(self._log.wave_indices))
         ]
         return list(zip_longest(*workers))
@@ -123,7 +123,7 @@ class EventSteps(RecordedSteps):
         for worker in range(len(self._log.wave_indices)):
             recorded = self._split_steps(worker)
             for wave, count in Counter(chain.from_iterable(recorded[step - 1] for step in steps)).items():
-                for op in self._waves[wave]:
+                for op in self.waves[wave]:
                     if isinstance(op, SendOp):
                         counts[worker, op.to, op.tag] += count
                     elif isinstance(op, ReceiveOp):
@@ -154,16 +154,13 @@ class EventSteps(RecordedSteps):
         return math.fsum(by_stage) / len(by_stage)
 
     def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> EventReplay:
-        followed = self.busiest if options.follows else None
         if not options.shortcuts:
-            return EventReplay(self._log, conditions, options, build_timeline(conditions, options.shared), followed)
-        splits = self._can_split(conditions)
+            return EventReplay(self, conditions, options, build_timeline(conditions, options.shared))
         try:
-            clock = self.build_reduced_clock(conditions, options)
-            return EventReplay(self._log, conditions, options, clock, followed, splits)
+            return EventReplay(self, conditions, options, self.build_reduced_clock(conditions, options))
         except (AsymmetryError, DeadlockError):  # the message of a deadlock names all waiting workers
             clock = self.build_reduced_clock(conditions, options, finds_symmetry=False)
-            return EventReplay(self._log, conditions, options, clock, followed, splits)
+            return EventReplay(self, conditions, options, clock)
 
     def build_reduced_clock(
         self, conditions: HasTimingConfig, options: ReplayOptions, finds_symmetry: bool = True
@@ -181,7 +178,8 @@ class EventSteps(RecordedSteps):
             roles,
         )
 
-    def _can_split(self, conditions: HasTimingConfig) -> bool:
+    def can_split(self, conditions: HasTimingConfig) -> bool:
+        """Return whether :class:`PeriodicReplay` may split steps at their receives."""
         # Measured times describe whole steps, and handles and streams connect a step's parts.
         return has_known_barriers(conditions.overlap) and conditions.compute.profile is None and not self._has_sleeps
 
@@ -192,61 +190,50 @@ class EventSteps(RecordedSteps):
 
     @cached_property
     def _has_sleeps(self) -> bool:
-        return any(isinstance(op, SleepOp) for wave in self._waves for op in wave)
+        return any(isinstance(op, SleepOp) for wave in self.waves for op in wave)
 
     def _find_roles(
         self, conditions: HasTimingConfig, shared: SharedResults, last_step: int | None
     ) -> WorkerRoles | None:
-        splits = self._can_split(conditions)
+        splits = self.can_split(conditions)
+
+        def list_graphs(worker: int) -> Iterator[StepGraph]:
+            """Yield the task graphs of a worker's steps, up to the one that it begins after ``last_step``."""
+            steps = self._split_steps(worker)
+            parts: dict[tuple[int, ...], StepOps] = {}
+            for indices in dict.fromkeys(map(tuple, steps[: None if last_step is None else last_step + 1])):
+                waves = tuple(filter(None, map(self.waves.__getitem__, indices)))
+                parts |= {tuple(map(id, part)): part for part in (split_at_receives(waves) if splits else [waves])}
+            for part in parts.values():
+                yield build_pattern_graph(part, conditions.overlap, shared.graphs)
+
         key = conditions.mesh.shape, repr(conditions.overlap), splits, last_step
         if key not in self._roles:
             self._roles[key] = None
-            list_graphs = partial(self._list_graphs, conditions, shared, splits, last_step)
             with suppress(AsymmetryError):
                 self._roles[key] = WorkerRoles(self._log, MeshGroups(conditions.mesh.shape.sizes), list_graphs)
         return self._roles[key]
 
-    def _list_graphs(
-        self, conditions: HasTimingConfig, shared: SharedResults, splits: bool, last_step: int | None, worker: int
-    ) -> Iterator[StepGraph]:
-        """Yield the task graphs of a worker's steps, up to the one that it begins after ``last_step``."""
-        steps = self._split_steps(worker)
-        parts: dict[tuple[int, ...], StepOps] = {}
-        for indices in dict.fromkeys(map(tuple, steps[: None if last_step is None else last_step + 1])):
-            waves = tuple(filter(None, map(self._waves.__getitem__, indices)))
-            parts |= {tuple(map(id, part)): part for part in (split_at_receives(waves) if splits else [waves])}
-        for part in parts.values():
-            yield build_pattern_graph(part, conditions.overlap, shared.graphs)
-
 
 class EventReplay(Replay):
-    """The times of workers that advance on their own clocks.
-
-    Args:
-        followed: the worker of :attr:`timelines`, if any.
-        splits: see :class:`PeriodicReplay`, which is used with a :class:`ReducedClock`.
-    """
+    """The times of workers that advance on their own clocks."""
 
     def __init__(
-        self,
-        log: EventLog,
-        conditions: HasTimingConfig,
-        options: ReplayOptions,
-        clock: EventClock,
-        followed: int | None,
-        splits: bool = False,
+        self, recording: EventSteps, conditions: HasTimingConfig, options: ReplayOptions, clock: EventClock
     ) -> None:
         self.network = clock.network
         self._mesh = conditions.mesh.shape
-        self._followed = followed
+        #: The worker of :attr:`timelines`, if any.
+        self._followed = recording.busiest if options.follows else None
         self._skips: list[Skip] = []
         self._symmetry = None
+        log = recording.stored
+        accounting = ReplayAccounting(self._mesh, clock, options, self._followed)
         if isinstance(clock, ReducedClock):
-            accounting = ReplayAccounting(self._mesh, clock, options, followed, clock.members)
+            splits = recording.can_split(conditions)
             loop: StepReplay = PeriodicReplay(clock, accounting, log, accounting.events, splits, self._skips)
             self._symmetry = clock.symmetry
         else:
-            accounting = ReplayAccounting(self._mesh, clock, options, followed)
             loop = StepReplay(clock, accounting, log)
         try:
             loop.run(complete=True, until=accounting.has_finished)

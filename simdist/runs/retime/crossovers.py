@@ -37,11 +37,9 @@ def refine_crossovers(
         rate, labels = probe
         probes = dict(comparison.timings.probes)
         for method in (method for method in comparison.shown if method.label in labels):
+            overrides = {run: {**changes.get(run, {}), "network.bandwidth": rate} for run in method.runs}
             try:
-                retimed = {
-                    run: simulator.simulate(run, {**changes.get(run, {}), "network.bandwidth": rate})
-                    for run in method.runs
-                }
+                retimed = {run: simulator.simulate(run, own) for run, own in overrides.items()}
             except InputError:  # the conclusion then gives the crossover's bounds
                 failed.add(method.label)
                 continue

@@ -16,10 +16,9 @@ import numpy as np
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, WaveOps
 from simdist.communication.event_log import EventLog
-from simdist.engines.event.step_replay import drop_diagnostics
 from simdist.errors import InputError
 from simdist.results.io.schemas import Column
-from simdist.runs.replay.core import RoutingCache, replay
+from simdist.runs.replay.core import RoutingCache
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.recording import ReplayOptions
 from simdist.scenario.timing_config import HasTimingConfig
@@ -53,7 +52,7 @@ class EventStepTimes:
         self._cache = RoutingCache()
         self._is_cut_off = len(log.ended) < len(log.wave_indices)
         self._steps = steps
-        self._waves = list(map(drop_diagnostics, log.waves))
+        self._waves = self.recording.waves
         #: The wave indices of each step and worker.
         self._issued: list[list[tuple[int, ...]]] = [[()] * len(log.wave_indices) for _ in range(steps)]
         for worker in range(len(log.wave_indices)):
@@ -148,13 +147,8 @@ class EventStepTimes:
 
     def _simulate_window(self, conditions: HasTimingConfig) -> list[float]:
         """Return zero and the time at which each simulated step ends."""
-        replayed = replay(
-            self.recording,
-            conditions,
-            shortcuts=True,
-            shared=self._cache.get(conditions),
-            last_step=self.simulated_steps,
-            is_cut_off=self._is_cut_off,
+        replayed = self._cache.replay(
+            self.recording, conditions, shortcuts=True, last_step=self.simulated_steps, is_cut_off=self._is_cut_off
         )
         ends = [0.0, *replayed.columns["simulated_seconds"]]
         if len(ends) <= self.simulated_steps:

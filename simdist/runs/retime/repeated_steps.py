@@ -45,21 +45,25 @@ class RepeatedSteps:
         self.repetition = repetition
         self._cache = RoutingCache()
 
-    def simulate_times(self, conditions: HasTimingConfig) -> tuple[dict[str, Column], int | None]:
+    def simulate_times(
+        self, conditions: HasTimingConfig, simulator: StepSimulator | None = None
+    ) -> tuple[dict[str, Column], int | None]:
         """Return the time columns of all steps, and the number of steps that they are estimated from, if not exact."""
-        return self._extend_times(conditions, self._build_simulator(conditions))
+        times, rest = self._simulate_until_steady(conditions, simulator or self._build_simulator(conditions))
+        columns = {name: rest.expand(np.array(times.columns[name])) for name in STEP_TIME_COLUMNS}
+        columns["simulated_seconds"] = rest.expand_totals(np.array(times.columns["simulated_seconds"]))
+        return columns, rest.period if rest.sampled else None
 
     def estimate_ends(self, conditions: HasTimingConfig) -> Column:
         """Return the cumulative seconds of all steps: [steps]. An event-driven run repeats its recorded cycle."""
         if not isinstance(self.recording.stored, EventLog):
             return self.simulate_times(conditions)[0]["simulated_seconds"]
-        replayed = replay(self.recording, conditions, shortcuts=True, shared=self._cache.get(conditions))
+        replayed = self._cache.replay(self.recording, conditions, shortcuts=True)
         return self.repetition.expand_totals(np.array(replayed.columns["simulated_seconds"]))
 
     def estimate_step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean seconds per step from the recorded steps alone, for searches over many networks."""
-        replayed = replay(self.recording, conditions, shortcuts=True, shared=self._cache.get(conditions))
-        ends = replayed.columns["simulated_seconds"]
+        ends = self._cache.replay(self.recording, conditions, shortcuts=True).columns["simulated_seconds"]
         weights = [self.repetition.count_occurrences(step) for step in range(1, len(ends) + 1)]
         return float(np.average(np.diff(ends, prepend=0.0), weights=weights))
 
@@ -72,7 +76,7 @@ class RepeatedSteps:
         recorded = replay(self.recording, conditions, simulator=simulator, trace=trace)
         ledger = recorded.ledger
         recorded_ends = np.array(recorded.columns["simulated_seconds"])
-        columns, sample = self._extend_times(conditions, simulator)
+        columns, sample = self.simulate_times(conditions, simulator)
         table: dict[str, Any] = ledger.columns()
         steps = np.array(table["step"], dtype=np.int64)
         sent = np.zeros(len(recorded_ends), dtype=np.int64)
@@ -97,14 +101,6 @@ class RepeatedSteps:
 
     def _build_simulator(self, conditions: HasTimingConfig) -> StepSimulator:
         return build_step_simulator(conditions, shared=self._cache.get(conditions))
-
-    def _extend_times(
-        self, conditions: HasTimingConfig, simulator: StepSimulator
-    ) -> tuple[dict[str, Column], int | None]:
-        times, rest = self._simulate_until_steady(conditions, simulator)
-        columns = {name: rest.expand(np.array(times.columns[name])) for name in STEP_TIME_COLUMNS}
-        columns["simulated_seconds"] = rest.expand_totals(np.array(times.columns["simulated_seconds"]))
-        return columns, rest.period if rest.sampled else None
 
     def _simulate_until_steady(
         self, conditions: HasTimingConfig, simulator: StepSimulator

@@ -121,8 +121,7 @@ class _CachedLedger:
     ledger: Ledger
     table: LedgerTable
     sha256: str
-    sent: list[int]
-    sent_per_worker: list[float]
+    columns: dict[str, list[Any]]
     #: The grouped transfers on each mesh.
     transfers: list[Sequence[tuple[LedgerEntry, int]]]
 
@@ -158,9 +157,7 @@ class RecordedLockstepRun(RecordedRun):
         phases, trace = self._replay_phases(conditions, traced)
         times = [step for phase in phases for step in phase.replayed.times]
         cached = self._build_ledger(phases)
-        columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIME_COLUMNS}
-        columns["sent_bytes_total"] = list(accumulate(cached.sent))
-        columns["sent_bytes_per_worker"] = cached.sent_per_worker
+        columns = {name: [getattr(timing, name) for timing in times] for name in TIME_COLUMNS} | cached.columns
         traffic = [
             MeshTraffic(phase.conditions, phase.replayed.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
@@ -210,9 +207,8 @@ class RecordedLockstepRun(RecordedRun):
                 raise InputError(
                     f"{self.folder / 'program.json'} is damaged ({sum(sent):.1e} bytes sent); run the scenario again"
                 )
-            self._ledgers[plans] = _CachedLedger(
-                ledger, LedgerTable(ledger), ledger.sha256(), sent, per_worker, transfers
-            )
+            columns: dict[str, Any] = {"sent_bytes_total": list(accumulate(sent)), "sent_bytes_per_worker": per_worker}
+            self._ledgers[plans] = _CachedLedger(ledger, LedgerTable(ledger), ledger.sha256(), columns, transfers)
         return self._ledgers[plans]
 
     def _ledger_times(self, times: Sequence[StepTimes]) -> NDArray[np.float64]:
@@ -250,19 +246,13 @@ class RecordedEventRun(RecordedRun):
         columns: dict[str, Any] = dict(replayed.columns)
         columns["sent_bytes_total"] = list(accumulate(sent))
         columns["sent_bytes_per_worker"] = [size / conditions.workers for size in sent]
-        rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]
+        traffic = MeshTraffic(conditions, replayed.network, ledger.count_transfers())
         result = ReplayResult(
-            columns,
-            LedgerTable(ledger),
-            times,
-            ledger.sha256(),
-            trace,
-            conditions,
-            [MeshTraffic(conditions, replayed.network, ledger.count_transfers())],
-            replayed=replayed,
+            columns, LedgerTable(ledger), times, ledger.sha256(), trace, conditions, [traffic], replayed=replayed
         )
         if not self._launched:
             return result
+        rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]
         for row, count in zip(rows, self._warmup, strict=False):
             row[WARMUP_COLUMN] = count
         headline = summarize_steps(rows, ledger)
@@ -273,9 +263,8 @@ class RecordedEventRun(RecordedRun):
     def _replay(self, conditions: Conditions, trace: PerfettoTrace | None) -> Replay:
         is_cut_off = self.summary.get("status") in ("stopped", "interrupted", "failed")
         last_step = len(self.steps.step_numbers) if is_cut_off else None
-        shared = self._cache.get(conditions)
-        replayed = replay(
-            self._recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
+        replayed = self._cache.replay(
+            self._recording, conditions, trace=trace, last_step=last_step, is_cut_off=is_cut_off
         )
         self.check_step_count(len(replayed.columns["simulated_seconds"]))
         return replayed

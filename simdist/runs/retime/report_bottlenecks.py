@@ -30,9 +30,8 @@ _CONNECTION_LIMITS = {
 def add_bottlenecks(comparison: Comparison) -> Comparison:
     """Add what limits the step of each method's first seed at the lowest and the highest bandwidth."""
     common = comparison.timings.common
-    changes = {rate_label(rate): {"network.bandwidth": rate} for rate in (*common[:1], *common[-1:])} or {
-        OWN_NETWORK: {}
-    }
+    changes = {rate_label(rate): {"network.bandwidth": rate} for rate in (*common[:1], *common[-1:])}
+    changes = changes or {OWN_NETWORK: {}}
     found: dict[str, dict[str, StepLimit]] = {}
     for label, run in comparison.first_runs.items():
         # The report says why a run cannot be simulated, next to its utilization.

@@ -31,7 +31,7 @@ from simdist.results.summary_tables.utilization import (
 )
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
-from simdist.runs.replay.core import RoutingCache, open_recording, replay
+from simdist.runs.replay.core import RoutingCache, open_recording
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_shown_config, reject_time_overflow
@@ -117,9 +117,8 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
         raise InputError(f"{label}: {reason}")
     overrides = [f"{key}={value}" for key, value in changes.items()]
     units = {str(run.summary.get("loss_unit")) for run in runs}
-    unit = (
-        f"{units.pop().removeprefix('nats per ')}s" if units in ({"nats per token"}, {"nats per byte"}) else "examples"
-    )
+    counts_text = units in ({"nats per token"}, {"nats per byte"})
+    unit = f"{units.pop().removeprefix('nats per ')}s" if counts_text else "examples"
     return UtilizationTable(rows, left_out, overrides, len(workloads) <= 1, without_costs, unit)
 
 
@@ -139,7 +138,7 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
     cache = RoutingCache()
 
     def seconds(under: Conditions) -> float:
-        return replay(recording, under, shortcuts=True, shared=cache.get(under)).step_seconds
+        return cache.replay(recording, under, shortcuts=True).step_seconds
 
     useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
     return _analyze_run(scenario, useful, seconds, BottleneckFinder(recording))
@@ -155,11 +154,8 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
     exact = scenario.network.network(scenario.workers).varies
     steps = len(run.steps["step"])
     times = EventStepTimes(log, steps, exact, scenario.mesh.stages, run.launched)
-    if (
-        run.launched
-        and times.simulated_steps > MAX_SCRIPT_STEPS
-        and times.count_simulated_waves(scenario) > MAX_SCRIPT_WAVES
-    ):
+    is_long_script = run.launched and times.simulated_steps > MAX_SCRIPT_STEPS
+    if is_long_script and times.count_simulated_waves(scenario) > MAX_SCRIPT_WAVES:
         raise InputError(
             f"the script's steps do not repeat soon enough, so a search would simulate {times.simulated_steps} steps "
             "at each bandwidth; use `simdist retime`, or launch a shorter run"
@@ -213,22 +209,17 @@ def _analyze_run(
         needed, within = (dict.fromkeys(levels, math.nan) for levels in (UTILIZATION_TARGETS, SLOWDOWN_TARGETS))
         return UtilizationCurve("", useful, free, {}, needed, within, own_network_seconds=seconds(scenario))
     network = scenario.network
-    if network.has_own_links or not depends_on_bandwidth(
-        network, scenario.workers, (BANDWIDTH_GRID[0], BANDWIDTH_GRID[-1])
-    ):
-        own = network.speed or 1.0
-        result = search_bandwidths(
-            skip_linear_ranges(lambda times: seconds(override(scenario, {"network.speed": own * times})), SPEED_GRID),
-            useful,
-            free,
-            grid=SPEED_GRID,
-        )
+    extremes = (BANDWIDTH_GRID[0], BANDWIDTH_GRID[-1])
+    varies_speed = network.has_own_links or not depends_on_bandwidth(network, scenario.workers, extremes)
+    grid = SPEED_GRID if varies_speed else BANDWIDTH_GRID
+
+    def at(value: float) -> Conditions:
+        changes = {"network.speed": (network.speed or 1.0) * value} if varies_speed else {"network.bandwidth": value}
+        return override(scenario, changes)
+
+    result = search_bandwidths(skip_linear_ranges(lambda value: seconds(at(value)), grid), useful, free, grid=grid)
+    if varies_speed:
         return replace(result, over="speed")
-
-    def at(bandwidth: float) -> Conditions:
-        return override(scenario, {"network.bandwidth": bandwidth})
-
-    result = search_bandwidths(skip_linear_ranges(lambda bandwidth: seconds(at(bandwidth))), useful, free)
     if None not in result.needed.values() or result.curve[BANDWIDTH_GRID[-1]] < BOTTLENECK_FACTOR * free:
         return result
     bottleneck = finder.find(at(BANDWIDTH_GRID[-1]))

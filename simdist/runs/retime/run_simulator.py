@@ -6,6 +6,7 @@ import hashlib
 from bisect import bisect
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -58,18 +59,13 @@ class RunSimulator:
     def __init__(self, estimates: bool = False) -> None:
         self.sends_updates = False
         self._estimates = estimates
-        self._settings: dict[Run, Conditions] = {}
+        #: Returns the timing settings under which a run is shown.
+        self.read_settings = cache(read_shown_config)
         self._keys: dict[Run, Hashable] = {}
         self._steps: dict[Hashable, RepeatedSteps] = {}
         self._link_use: dict[Hashable, LinkUse] = {}
         self._recordings: dict[Hashable, Callable[[Conditions], _Times]] = {}
         self._times: dict[tuple[Hashable, str], _Times] = {}
-
-    def read_settings(self, run: Run) -> Conditions:
-        """Return the timing settings under which a run is shown."""
-        if run not in self._settings:
-            self._settings[run] = read_shown_config(run)
-        return self._settings[run]
 
     def simulate(self, run: Run, changes: Mapping[str, Any]) -> StepColumns:
         """Return a run's columns with the times under the overrides ``changes``."""

@@ -315,9 +315,9 @@ def test_one_worker_needs_no_bandwidth(tmp_path: Path) -> None:
 def test_runs_with_the_same_ops_share_one_bandwidth_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     priced: list[float] = []
 
-    def counted(seconds: Callable[[float], float], useful: float, free: float) -> UtilizationCurve:
+    def counted(seconds: Callable[[float], float], useful: float, free: float, grid: list[float]) -> UtilizationCurve:
         priced.append(free)
-        return search_bandwidths(seconds, useful, free)
+        return search_bandwidths(seconds, useful, free, grid=grid)
 
     monkeypatch.setattr("simdist.runs.retime.required_bandwidth.search_bandwidths", counted)
     for lr in (0.01, 0.02):
