@@ -36,11 +36,14 @@ def _iter_sections(data: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
             yield from _iter_sections(value)
 
 
+def _get_setting(scenario: Mapping[str, Any], section: str, key: str = "name") -> Any:
+    return values.get(key) if isinstance(values := scenario.get(section), Mapping) else None
+
+
 def _get_shard_codec(scenario: Mapping[str, Any], payload: str) -> Any:
     """Return the configured codec for a kind of ``payload`` sent between shards, or None without sharding."""
-    mesh, wire = scenario.get("mesh"), scenario.get("wire")
-    sharded = isinstance(mesh, Mapping) and mesh.get("shards") != 1
-    return wire.get(payload) if sharded and isinstance(wire, Mapping) else None
+    mesh = scenario.get("mesh")
+    return _get_setting(scenario, "wire", payload) if isinstance(mesh, Mapping) and mesh.get("shards") != 1 else None
 
 
 def _orthonormalizes_in_low_precision(scenario: Mapping[str, Any]) -> bool:
@@ -75,8 +78,7 @@ def _sends_norms_in_narrow_range(scenario: Mapping[str, Any]) -> bool:
 
 
 def _adapts_model(scenario: Mapping[str, Any]) -> bool:
-    workload = scenario.get("workload")
-    return isinstance(workload, Mapping) and (workload.get("name") == "transformers" or bool(workload.get("split")))
+    return _get_setting(scenario, "workload") == "transformers" or bool(_get_setting(scenario, "workload", "split"))
 
 
 def _stacks_workers(scenario: Mapping[str, Any]) -> bool:
@@ -94,51 +96,46 @@ def _pools_blocks(scenario: Mapping[str, Any]) -> bool:
     )
 
 
-def _get_name(scenario: Mapping[str, Any], key: str) -> Any:
-    return section.get("name") if isinstance(section := scenario.get(key), Mapping) else None
-
-
 def _constrains_to_subspace(scenario: Mapping[str, Any]) -> bool:
-    return bool(_get_name(scenario, "schedule") == "subspace")
+    return bool(_get_setting(scenario, "schedule") == "subspace")
 
 
 def _may_have_buffers(scenario: Mapping[str, Any]) -> bool:
-    return _get_name(scenario, "workload") not in ("teacher", "digits", "decoder", "byte_gpt")
+    return _get_setting(scenario, "workload") not in ("teacher", "digits", "decoder", "byte_gpt")
 
 
 def _stacks_own_task(scenario: Mapping[str, Any]) -> bool:
-    adapted = _get_name(scenario, "workload") in ("module", "transformers")
+    adapted = _get_setting(scenario, "workload") in ("module", "transformers")
     return _stacks_workers(scenario) and _may_have_buffers(scenario) and not adapted
 
 
 def _aggregates_buffers(scenario: Mapping[str, Any]) -> bool:
     robust = any(section.get("name") in _ROBUST or section.get("aggregator") for section in _iter_sections(scenario))
-    return robust and _may_have_buffers(scenario) and _get_name(scenario, "schedule") != "every_step"
+    return robust and _may_have_buffers(scenario) and _get_setting(scenario, "schedule") != "every_step"
 
 
 def _times_buffers(scenario: Mapping[str, Any]) -> bool:
-    timed = _get_name(scenario, "schedule") in ("async_server", "async_local_sgd", "gradient_coding")
+    timed = _get_setting(scenario, "schedule") in ("async_server", "async_local_sgd", "gradient_coding")
     return timed and _may_have_buffers(scenario)
 
 
 def _may_have_records(scenario: Mapping[str, Any]) -> bool:
-    return _get_name(scenario, "workload") == "transformers" and ":" in scenario["workload"].get("corpus", "")
+    return _get_setting(scenario, "workload") == "transformers" and ":" in scenario["workload"].get("corpus", "")
 
 
 def _trains_module(scenario: Mapping[str, Any]) -> bool:
-    return bool(_get_name(scenario, "workload") == "module")
+    return bool(_get_setting(scenario, "workload") == "module")
+
+
+def _sends_padding(mesh: Mapping[str, Any]) -> bool:
+    return bool(mesh.get("send_padding", mesh.get("matrix_batches")))
 
 
 def _encodes_padded_stacks(scenario: Mapping[str, Any]) -> bool:
     mesh = scenario.get("mesh")
-    wire = scenario.get("wire")
-    if (
-        not isinstance(mesh, Mapping)
-        or mesh.get("replicas") == 1
-        or mesh.get("send_padding", mesh.get("matrix_batches"))
-    ):
+    if not isinstance(mesh, Mapping) or mesh.get("replicas") == 1 or _sends_padding(mesh):
         return False
-    is_lossy = isinstance(wire, Mapping) and wire.get("factors") not in _EXACT
+    is_lossy = _get_setting(scenario, "wire", "factors") not in _EXACT
     return any("auxiliary" in one and (is_lossy or one.get("factor_codec")) for one in _iter_sections(scenario))
 
 
@@ -147,8 +144,7 @@ def _encodes_padded_shards(scenario: Mapping[str, Any]) -> bool:
     codecs = (_get_shard_codec(scenario, payload) for payload in ("factors", "statistics"))
     if all(codec in (*_EXACT, "bf16", "fp16") for codec in codecs):
         return False
-    is_padded = scenario["mesh"].get("send_padding", scenario["mesh"].get("matrix_batches"))
-    return not is_padded and any("auxiliary" in one for one in _iter_sections(scenario))
+    return not _sends_padding(scenario["mesh"]) and any("auxiliary" in one for one in _iter_sections(scenario))
 
 
 def _sets_exchange_in_stages(scenario: Mapping[str, Any]) -> bool:
@@ -176,7 +172,7 @@ def _widens_module_output(scenario: Mapping[str, Any]) -> bool:
 def _stacks_byte_gpt_on_gpu(scenario: Mapping[str, Any]) -> bool:
     is_stacked = _stacks_workers(scenario) or bool(scenario.get("privacy"))
     is_on_gpu = (scenario.get("engine") or {}).get("device", "cpu") != "cpu"
-    return is_stacked and is_on_gpu and _get_name(scenario, "workload") == "byte_gpt"
+    return is_stacked and is_on_gpu and _get_setting(scenario, "workload") == "byte_gpt"
 
 
 CORRECTIONS = (

@@ -130,7 +130,8 @@ def describe_unshown_retimings(runs: Sequence[Run]) -> list[str]:
     keys: dict[str, None] = {}
     for run in runs:
         for conditions in {key_without_bandwidth(one.conditions): one.conditions for one in run.retimed}.values():
-            keys |= dict.fromkeys(_find_differing_keys([_flatten(run, run.conditions), _flatten(run, conditions)]))
+            settings = [flatten_assumptions(run), flatten_assumptions(run, conditions)]
+            keys |= dict.fromkeys(_find_differing_keys(settings))
     if not keys:
         return []
     return [
@@ -141,12 +142,9 @@ def describe_unshown_retimings(runs: Sequence[Run]) -> list[str]:
 # --- differences between runs --------------------------------------------------------------------------------------
 
 
-def flatten_assumptions(run: Run) -> dict[str, Any]:
-    """Return the settings that a run's times depend on, other than the bandwidth, by dotted key."""
-    return _flatten(run, run.conditions)
-
-
-def _flatten(run: Run, conditions: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_assumptions(run: Run, conditions: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the settings that the times of a run, or of its retiming, depend on besides bandwidth, by dotted key."""
+    conditions = conditions or run.conditions
     settings = flatten_config(conditions)
     # Only one of these two applies. A recording without operators is timed by its MFU under any software.
     by_operator = read_speed_settings(conditions["compute"]).operator_model and run.lists_operators

@@ -91,9 +91,8 @@ def build_target_map(comparison: Comparison, targets: Column | None = None) -> T
     if targets is None:
         targets = _default_targets(comparison)
     rates = _bandwidth_grid(common)
-    return TargetMap(
-        rates, targets, rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
-    )
+    ranking = rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
+    return TargetMap(rates, targets, ranking)
 
 
 def _default_targets(comparison: Comparison) -> Column:

@@ -7,15 +7,14 @@ loss, time and bytes are those of that budget's own run, so that every compariso
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
-from simdist.errors import InputError
+from simdist.results.compare.display_order import read_optional_yaml
 from simdist.results.compare.labels import list_labels, quote_label
 from simdist.results.compare.loss_metrics import (
     FINAL_TRAIN_LOSS,
@@ -47,7 +46,7 @@ def merge_budgets(runs: Sequence[Run]) -> list[Run]:
 
     Nothing is merged unless some method is present at several budgets.
     """
-    read_study = cache(_read_study)
+    read_study = cache(read_optional_yaml)
     groups: dict[Run | tuple[Path, str], list[Run]] = {}
     for run in runs:
         if read_study(file := get_study_file(run)).get("budgets"):
@@ -62,7 +61,7 @@ def merge_budgets(runs: Sequence[Run]) -> list[Run]:
 
 def read_study_target(runs: Sequence[Run]) -> float | None:
     """Return the target loss of the studies to which the runs belong, if all runs have the same."""
-    read_study = cache(_read_study)
+    read_study = cache(read_optional_yaml)
     targets = set()
     for run in runs:
         study = read_study(get_study_file(run))
@@ -70,13 +69,6 @@ def read_study_target(runs: Sequence[Run]) -> float | None:
         is_member = isinstance(study.get("methods"), dict) and run.saved.get("label") in study["methods"]
         targets.add(study["target"] if is_member and isinstance(study.get("target"), int | float) else None)
     return targets.pop() if len(targets) == 1 else None
-
-
-def _read_study(file: Path) -> Mapping[str, Any]:
-    try:
-        return read_yaml(file) if file.is_file() else {}
-    except InputError:  # the runs are still valid, and are labeled by their steps
-        return {}
 
 
 def _merge_method(runs: Sequence[Run]) -> list[Run]:

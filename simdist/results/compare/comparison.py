@@ -32,7 +32,6 @@ from simdist.results.compare.loss_metrics import (
     Target,
     choose_target,
     lacks_loss,
-    value_at_targets,
 )
 from simdist.results.compare.margins import Margin, measure_margin
 from simdist.results.compare.methods import Method, find_lower_target, group_methods, share_target
@@ -463,14 +462,10 @@ class Comparison:
 
     def measure_log_bytes(self, column: Callable[[Run], Column]) -> dict[str, dict[int, float]]:
         """Return method -> seed -> log of a run's cumulative bytes ``column`` at the target loss; infinity if never."""
-        target = np.array([self.target.loss])
         with np.errstate(divide="ignore"):
             return {
-                method.label: {
-                    run.seed: float(np.log(value_at_targets(run.steps, column(run), target, self.target.curve)[0]))
-                    for run in method.runs
-                }
-                for method in self.shown
+                one.label: {run.seed: float(np.log(self.target.find_value(run.steps, column(run)))) for run in one.runs}
+                for one in self.shown
             }
 
 

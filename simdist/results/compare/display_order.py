@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.results.config_diff import flatten_config, flatten_with_indices
-from simdist.results.io.schemas import SavedSweep, read_yaml
+from simdist.results.io.schemas import FileSchema, SavedScenario, SavedSweep, read_yaml
 
 #: The index of the line style that a common method has in every figure.
 _RESERVED_STYLES = {
@@ -51,7 +51,7 @@ def choose_style_indices(labels: Sequence[str]) -> list[int]:
 
 def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
     """Return a sort key that orders scenarios as in the folder's ``sweep.yaml``; without one, all keys are equal."""
-    sweep = _read_sweep(folder)
+    sweep = read_optional_yaml(folder / "sweep.yaml", SavedSweep)
     labels, over = [*sweep.get("methods", {})], sweep.get("over", {})
 
     def place(scenario: Mapping[str, Any]) -> list[int]:
@@ -67,14 +67,14 @@ def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
 
 def sweep_method_index(folder: Path, scenario: Mapping[str, Any]) -> int | None:
     """Return the style index of a scenario's method in the folder's ``sweep.yaml``, or None if it is not listed."""
-    labels = [*_read_sweep(folder).get("methods", {})]
+    labels = [*read_optional_yaml(folder / "sweep.yaml", SavedSweep).get("methods", {})]
     return choose_style_indices(labels)[labels.index(scenario["label"])] if scenario.get("label") in labels else None
 
 
-def _read_sweep(folder: Path) -> dict[str, Any]:
-    """Read ``sweep.yaml``; a missing or invalid file counts as empty because only the order depends on it."""
+def read_optional_yaml(file: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
+    """Read a sweep or study file. A missing or invalid one counts as empty, because its runs are still valid."""
     try:
-        return read_yaml(folder / "sweep.yaml", SavedSweep)
+        return read_yaml(file, model)
     except InputError:
         return {}
 

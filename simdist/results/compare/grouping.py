@@ -166,15 +166,11 @@ def _list_curve_names(settings: FlatSettings) -> list[str]:
 def label_runs(scenarios: Sequence[Mapping[str, Any]], folders: Sequence[str]) -> list[str]:
     """Label each run with its method, adding hyperparameters, seed and folder name where needed to tell runs apart."""
     identities = identify_runs(scenarios)
-    seeds: dict[str, set[int]] = {}
+    by_method = group_by(identities, lambda place: place.method)
+    names = []
     for place in identities:
-        seeds.setdefault(place.method, set()).add(place.seed)
-    names = [
-        ", ".join(
-            filter(None, [place.method, place.setting_label, f"seed {place.seed}" * (len(seeds[place.method]) > 1)])
-        )
-        for place in identities
-    ]
+        has_seeds = any(other.seed != place.seed for other in by_method[place.method])
+        names.append(", ".join(filter(None, [place.method, place.setting_label, f"seed {place.seed}" * has_seeds])))
     return [
         f"{name} ({folder})" if names.count(name) > 1 else name for name, folder in zip(names, folders, strict=True)
     ]

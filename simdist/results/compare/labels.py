@@ -36,7 +36,6 @@ _DISPLAY_NAMES = {
     "grouped_adamw": "AdamW (two groups)",
     "lion": "Lion",
     "nadam": "NAdam",
-    "majority_vote": "majority vote",
     "muloco": "MuLoCo",
     "muon": "Muon",
     "muon_bp": "MuonBP",

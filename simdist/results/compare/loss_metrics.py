@@ -285,6 +285,10 @@ class Target:
         """The value formatted to four significant digits."""
         return f"{self.value:.4g}"
 
+    def find_value(self, steps: StepColumns, x: Column) -> float:
+        """Return :func:`value_at_targets` for this target alone."""
+        return float(value_at_targets(steps, x, np.array([self.loss]), self.curve)[0])
+
 
 def round_target_up(loss: float) -> float:
     """Return the nearest target that has four digits and is no harder than ``loss``."""

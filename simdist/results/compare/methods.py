@@ -16,7 +16,7 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, mean_over_seeds
-from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, identify_runs
+from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, group_by, identify_runs
 from simdist.results.compare.labels import format_setting
 from simdist.results.compare.loss_metrics import (
     CurveKind,
@@ -129,9 +129,8 @@ class Method:
                 continue
             # zero is a natural lower bound, not an open edge
             if value == max(tried) or (value == min(tried) and value != 0):
-                edges.append(
-                    f"{format_setting(key, value)} is the {'highest' if value == max(tried) else 'lowest'} tried"
-                )
+                side = "highest" if value == max(tried) else "lowest"
+                edges.append(f"{format_setting(key, value)} is the {side} tried")
         return edges
 
     def _tried_values(self, key: str) -> set[float]:
@@ -165,13 +164,12 @@ def group_methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[
         InputError: if no scenario has a key in ``by``.
     """
     kind = choose_loss_kind(runs, points=1) if runs else "validation"
-    groups: dict[str, dict[str, list[tuple[RunIdentity, Run]]]] = {}
-    for place, run in zip(identify_runs([modernize_scenario(run.scenario) for run in runs], by), runs, strict=True):
-        groups.setdefault(place.method, {}).setdefault(canonical_json(place.setting), []).append((place, run))
-    return [
-        Method(label, _sort_settings([_build_setting(members, kind) for members in settings.values()]))
-        for label, settings in groups.items()
-    ]
+    identities = identify_runs([modernize_scenario(run.scenario) for run in runs], by)
+    methods = []
+    for label, members in group_by(zip(identities, runs, strict=True), lambda member: member[0].method).items():
+        settings = group_by(members, lambda member: canonical_json(member[0].setting)).values()
+        methods.append(Method(label, _sort_settings([_build_setting(some, kind) for some in settings])))
+    return methods
 
 
 def find_lower_target(methods: Sequence[Method], target: Target) -> Target | None:
@@ -234,11 +232,8 @@ def _build_setting(members: Sequence[tuple[RunIdentity, Run]], kind: LossKind) -
 def _sort_settings(settings: Sequence[HyperparameterSetting]) -> tuple[HyperparameterSetting, ...]:
     """Sort settings by mean final loss; those with fewer seeds come last because their means are noisier."""
     max_seeds = max(len(setting.losses) for setting in settings)
-    return tuple(
-        sorted(
-            settings, key=lambda setting: (len(setting.losses) < max_seeds or math.isinf(setting.loss), setting.loss)
-        )
-    )
+    ordered = sorted(settings, key=lambda one: (len(one.losses) < max_seeds or math.isinf(one.loss), one.loss))
+    return tuple(ordered)
 
 
 def _sortable(value: Any) -> tuple[bool, float, str]:

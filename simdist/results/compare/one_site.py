@@ -73,12 +73,9 @@ def find_reference(
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)
-    across = [
-        curves[one.label] for one in methods if one.label in curves and one.runs[0].bottleneck_bytes_per_step != 0
-    ]
-    rate = min(
-        (find_break_even([*one], np.array([*one.values()]), seconds[best]) for one in across if one), default=math.inf
-    )
+    sending = [one.label for one in methods if curves.get(one.label) and one.runs[0].bottleneck_bytes_per_step != 0]
+    rates = [find_break_even([*curves[label]], np.array([*curves[label].values()]), seconds[best]) for label in sending]
+    rate = min(rates, default=math.inf)
     return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
 
 

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from simdist.errors import InputError
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.rungs import SIZE, Rung
 from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline, measure_token_multipliers
-
-if TYPE_CHECKING:
-    from simdist.results.compare.comparison import Comparison
 
 RungMultipliers = dict[Rung, dict[str, TokenMultiplier]]
 

@@ -79,9 +79,8 @@ def list_series(rungs: Sequence[Rung]) -> list[tuple[str, list[Rung]]]:
 
 def _select_model_settings(run: Run) -> dict[str, Any]:
     settings = flatten_config({"workload": run.scenario.get("workload") or {}})
-    return {
-        key: value for key, value in settings.items() if not key.startswith(("workload.batch", "workload.partition"))
-    }
+    ignored = ("workload.batch", "workload.partition")
+    return {key: value for key, value in settings.items() if not key.startswith(ignored)}
 
 
 def _build_rungs(groups: Sequence[Sequence[Run]], keys: Sequence[str], folders: Sequence[Path | None]) -> list[Rung]:

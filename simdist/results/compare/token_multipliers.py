@@ -6,21 +6,19 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from statistics import fmean, geometric_mean
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 
 from simdist.errors import InputError
 from simdist.results.compare.budgets import get_study_file
-from simdist.results.compare.loss_metrics import STUDY_TARGET_RULE, Target, choose_target, loss_curve, value_at_targets
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.loss_metrics import STUDY_TARGET_RULE, Target, choose_target, loss_curve
 from simdist.results.compare.methods import Method
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Column, read_yaml
-
-if TYPE_CHECKING:
-    from simdist.results.compare.comparison import Comparison
 
 #: The factor by which a sensitivity band is widened at both ends.
 BAND_WIDENING = 1.1
@@ -174,8 +172,8 @@ def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit:
     by_seed = {}
     limits = []
     for run in method.runs:
-        needed = value_at_targets(run.steps, tokens[run], np.array([target.loss]), target.curve)[0]
-        by_seed[run.seed] = float(needed / unit)
+        needed = target.find_value(run.steps, tokens[run])
+        by_seed[run.seed] = needed / unit
         # No number of tokens would have helped a run that diverged, so its early end must not look like an advantage.
         tried = max(own[-1] for own in tokens.values()) if run.diverged else tokens[run][-1]
         limits.append(min(needed, tried) / unit)

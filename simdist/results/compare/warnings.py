@@ -14,7 +14,7 @@ from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.grouping import group_by
 from simdist.results.compare.labels import join_labels, list_labels
-from simdist.results.compare.loss_metrics import UNSENT_BYTES, Target, value_at_targets
+from simdist.results.compare.loss_metrics import UNSENT_BYTES, Target
 from simdist.results.compare.methods import Method
 from simdist.results.compare.privacy import list_privacy_caveats
 from simdist.results.compare.stored_labels import modernize_label
@@ -59,17 +59,15 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
             "with equal settings. Byte counts and simulated times are unaffected."
         )
     free = [run for run in runs if run.compresses_free]
-    if free and len(free) < len(runs):
-        messages.append(
-            f"Compression time is excluded (compute.codec: free) in {_labels(free)}, but not in the others."
-        )
-    if changed := [run for run in trained if run.environment.get("arithmetic_changes")]:
-        messages.append(f"Resumed with different numerics (environment.json lists the steps): {_labels(changed)}.")
-    if mixed := [run for run in trained if run.environment.get("code_changes")]:
-        messages.append(
-            f"Resumed with changed user code (environment.json lists the steps and files): {_labels(mixed)}. "
-            "No single version of the code reproduces these results."
-        )
+    if len(free) < len(runs):
+        messages += _warn(free, "Compression time is excluded (compute.codec: free) in {}, but not in the others.")
+    changed = [run for run in trained if run.environment.get("arithmetic_changes")]
+    messages += _warn(changed, "Resumed with different numerics (environment.json lists the steps): {}.")
+    messages += _warn(
+        [run for run in trained if run.environment.get("code_changes")],
+        "Resumed with changed user code (environment.json lists the steps and files): {}. "
+        "No single version of the code reproduces these results.",
+    )
     messages += describe_mesh_changes(trained)
     messages += _attribute_notes({run: describe_padding_share(run.summary) for run in runs})
     if sizes := [(run, size) for run in trained if (size := read_mean_batch_size(run)) is not None]:
@@ -83,16 +81,12 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
     for run in runs:
         samples = [run.summary.get("estimated_from_steps"), *(one.estimated_from_steps for one in run.retimed)]
         messages += [f"{run.label}: {note}." for note in describe_estimate(min(filter(None, samples), default=None))]
-    if edited := [run for run in runs if run.scenario_edited]:
-        messages.append(
-            f"scenario.yaml was changed after the run: {_labels(edited)}. The settings shown may not be those used."
-        )
-    if outdated := [run for run in runs if run.outdated]:
-        messages.append(
-            f"Retimings made before the run was resumed are not shown: {_labels(outdated)}. Run simdist retime again."
-        )
-    if unfinished := [run for run in runs if not run.finished]:
-        messages.append(f"Ended early: {_labels(unfinished)}. These results are partial and do not set the target.")
+    edited = [run for run in runs if run.scenario_edited]
+    messages += _warn(edited, "scenario.yaml was changed after the run: {}. The settings shown may not be those used.")
+    stale = [run for run in runs if run.outdated]
+    messages += _warn(stale, "Retimings made before the run was resumed are not shown: {}. Run simdist retime again.")
+    unfinished = [run for run in runs if not run.finished]
+    messages += _warn(unfinished, "Ended early: {}. These results are partial and do not set the target.")
     if without_result:
         messages.append(f"Not finished, so not shown: {_join_names(without_result)}.")
     return messages
@@ -146,14 +140,11 @@ def _attribute_notes(notes: Mapping[Run, Sequence[str]]) -> list[str]:
 
 def describe_mesh_changes(runs: Sequence[Run]) -> list[str]:
     """Return a warning if any of the runs was resumed on another mesh, so that its settings cover only some steps."""
-    if not (moved := [run for run in runs if run.summary.get("mesh_changes")]):
-        return []
-    return [
-        (
-            f"Resumed on another mesh or batch split (environment.json lists the steps): {_labels(moved)}. Times and "
-            "bytes count each step on its own mesh; settings and utilization are those of the last mesh."
-        )
-    ]
+    return _warn(
+        [run for run in runs if run.summary.get("mesh_changes")],
+        "Resumed on another mesh or batch split (environment.json lists the steps): {}. Times and bytes count each "
+        "step on its own mesh; settings and utilization are those of the last mesh.",
+    )
 
 
 def describe_revisions(runs: Sequence[Run]) -> list[str]:
@@ -172,11 +163,8 @@ def describe_revisions(runs: Sequence[Run]) -> list[str]:
             f"Not comparable across numerics revisions ({_by_value(named, lambda run: f'revision {revisions[run]}')}): "
             f"{'; '.join(reasons)}. Rerun the older runs before relying on a ranking or average."
         )
-    if resumed := [run for run in trained if run.training_environment.get("numerics_changes")]:
-        messages.append(
-            f"Resumed under another numerics revision (environment.json lists the steps): {_labels(resumed)}."
-        )
-    return messages
+    resumed = [run for run in trained if run.training_environment.get("numerics_changes")]
+    return messages + _warn(resumed, "Resumed under another numerics revision (environment.json lists the steps): {}.")
 
 
 def _numerics_value(key: str, run: Run) -> str:
@@ -187,6 +175,11 @@ def _by_value(runs: Sequence[Run], value: Callable[[Run], str]) -> str:
     """Format runs grouped by value as "A: run1, run2; B: run3"; return "" if all values are equal."""
     groups = group_by(runs, value)
     return "; ".join(f"{key}: {_labels(members)}" for key, members in groups.items()) if len(groups) > 1 else ""
+
+
+def _warn(runs: Sequence[Run], template: str) -> list[str]:
+    """Return ``template`` with the labels of the runs, unless there are none."""
+    return [template.format(_labels(runs))] if runs else []
 
 
 def _labels(runs: Sequence[Run]) -> str:
@@ -308,10 +301,7 @@ def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[
         return fractions
     for method in methods:
         schedule: Any = method.runs[0].scenario.get("lr_schedule") or {}
-        steps = [
-            value_at_targets(run.steps, run.steps["step"], np.array([target.loss]), target.curve)[0]
-            for run in method.runs
-        ]
+        steps = [target.find_value(run.steps, run.steps["step"]) for run in method.runs]
         total = int(method.runs[0].scenario.get("steps", 1))
         share = float(np.mean(steps)) / total
         # Step decay does not depend on the length of the run.
