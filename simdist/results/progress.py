@@ -47,14 +47,8 @@ class Progress:
 
     def show(self, row: Mapping[str, Any]) -> None:
         """Update the bar with the step number, training loss, simulated time and bytes sent in the metrics ``row``."""
-        loss = row.get("train_loss")
-        note = "  ".join(
-            [
-                f"loss {loss:.3f}" if loss is not None else "",
-                f"simulated {format_time(row['simulated_seconds'])}",
-                f"sent {format_size(row['sent_bytes_total'])}",
-            ]
-        )
+        loss = "" if row.get("train_loss") is None else f"loss {row['train_loss']:.3f}"
+        note = f"{loss}  simulated {format_time(row['simulated_seconds'])}  sent {format_size(row['sent_bytes_total'])}"
         self._bar.update(self._task, completed=row["step"], note=note)
         if self._cell is not None:
             self._cell.show(self._bar)

@@ -40,8 +40,7 @@ def draw_time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
     reached = log_times_by_bandwidth(comparison)
     reason = _no_bandwidths_reason(comparison)
     if comparison.timings.steps and not reached:
-        aim = target.goal
-        reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
+        reason = f"no method reaches {target.goal}" if target.exists else f"there is no target loss: {target.rule}"
     if reason:
         return ReportFigure("time_vs_bandwidth", title, "", None, reason)
     caption = f"Lower is faster.{_describe_marks(comparison)}"

@@ -85,12 +85,8 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
         entries.append((Patch(facecolor=shade, hatch=hatch, edgecolor=edge), name))
     axes.axhline(comparison.target.loss, gid="target", **REFERENCE_LINE)
     label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "bottom", "fontsize": 9, "color": GRAY}
-    axes.annotate(
-        f"target\n{comparison.target.text}",
-        (1, comparison.target.loss),
-        xycoords=axes.get_yaxis_transform(),
-        **label_style,
-    )
+    place = (1, comparison.target.loss)
+    axes.annotate(f"target\n{comparison.target.text}", place, xycoords=axes.get_yaxis_transform(), **label_style)
     axes.grid(False)
     axes.set_ylim(found.targets[0], found.targets[-1])
     axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
@@ -120,9 +116,8 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
             winners.add(span.method)
             text = span.method or "no clear winner"
             if estimate_text_share(text) <= math.log(span.high / span.low) / math.log(right / left):
-                axes.text(
-                    math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=TEXT_BOX
-                )
+                middle = math.sqrt(span.low * span.high)
+                axes.text(middle, row, text, ha="center", va="center", fontsize=9, bbox=TEXT_BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
     entries = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import cycle
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -63,26 +64,19 @@ def find_drift_columns(run: Run) -> list[str]:
 @with_style
 def plot_drift_vs_steps(comparison: Comparison) -> Figure:
     """Draw the relative deviation of local state (error feedback, decoupled momentum) from its mean over workers."""
-    found = [(label, run, name) for label, run in comparison.first_runs.items() for name in find_drift_columns(run)]
-    several = len({label for label, _, _ in found}) < len(found)
-    shown = {
-        f"{label}: {name.removesuffix('_drift').replace('_', ' ')}" if several else label: (run, name)
-        for label, run, name in found
-    }
-    styles = assign_styles(comparison)
-    if several:  # a method keeps its color and marker, and dashes tell its states apart
-        styles = {
-            text: replace(
-                styles[label], dashes=LINE_STYLES[find_drift_columns(run).index(name) % len(LINE_STYLES)].dashes
-            )
-            for text, (label, run, name) in zip(shown, found, strict=True)
-        }
+    found = {label: find_drift_columns(run) for label, run in comparison.first_runs.items()}
+    several = any(len(names) > 1 for names in found.values())
     figure, [axes] = new_figure(3.7)
-    for label, (run, name) in shown.items():
-        at, mean, _, _ = aggregate_over_matrices(run, name)
-        axes.plot(at, mean, label=label, markevery=marker_spacing(len(at)), **styles[label].keywords())
+    styles = {}
+    for label, style in assign_styles(comparison).items():
+        for name, pattern in zip(found[label], cycle(LINE_STYLES), strict=False):
+            # With several states, a method keeps its color and marker, and dashes tell its states apart.
+            text = f"{label}: {name.removesuffix('_drift').replace('_', ' ')}" if several else label
+            styles[text] = replace(style, dashes=pattern.dashes) if several else style
+            at, mean, _, _ = aggregate_over_matrices(comparison.first_runs[label], name)
+            axes.plot(at, mean, label=text, markevery=marker_spacing(len(at)), **styles[text].keywords())
     axes.set_xlabel("Optimizer steps")
     axes.set_ylabel("Relative deviation of local state\nfrom the mean over workers")
     axes.set_ylim(bottom=0)
-    add_line_legend(figure, {label: styles[label] for label in shown})
+    add_line_legend(figure, styles)
     return figure

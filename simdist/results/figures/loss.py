@@ -262,13 +262,8 @@ def _draw_curves(
         method = next(method for method in comparison.shown if method.label == label)
         xs, losses = mean_loss_curve(method, tables, metric or comparison.target.kind, x)
         if losses.count > 1:
-            band_style: Any = {
-                "color": style.color,
-                "alpha": band_opacity(len(comparison.shown)),
-                "linewidth": 0,
-                "zorder": 2,
-            }
-            axes.fill_between(xs, losses.low, losses.high, **band_style)
+            opacity = band_opacity(len(comparison.shown))
+            axes.fill_between(xs, losses.low, losses.high, color=style.color, alpha=opacity, linewidth=0, zorder=2)
         spacing = marker_spacing(len(xs))
         axes.plot(xs, losses.mean, label=label, markevery=spacing, zorder=3, **style.keywords())
 

@@ -111,13 +111,10 @@ def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
         if method not in sweep.methods:
             lines[f"{method.label} (baseline)" if method.label in lines else method.label] = {"": method}
     styles = line_styles([*lines])
-    lines = {
-        name: {text: one for text, one in line.items() if has_loss_and_traffic(one)} for name, line in lines.items()
-    }
-    lines = {name: line for name, line in lines.items() if line}
-    shares = slow_link_shares(
-        [run for line in lines.values() for method in line.values() for run in method.averaged_runs]
-    )
+    drawn = {name: {text: one for text, one in lines[name].items() if has_loss_and_traffic(one)} for name in lines}
+    lines = {name: line for name, line in drawn.items() if line}
+    methods = [method for line in lines.values() for method in line.values()]
+    shares = slow_link_shares([run for method in methods for run in method.averaged_runs])
     heights: dict[tuple[str, float], float] = {}
     for name, line in lines.items():
         sizes = [

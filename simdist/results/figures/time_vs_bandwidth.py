@@ -212,12 +212,9 @@ def plot_time_split(comparison: Comparison) -> Figure:
     Each method is shown at its own bandwidth.
     """
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
-    busy, exposed, hidden = (
-        np.nan_to_num(
-            np.array([np.mean([run.mean_seconds(name) for run in method.runs]) for method in comparison.shown])
-        )
-        for name in ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
-    )
+    names = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
+    means = [[np.mean([run.mean_seconds(name) for run in one.runs]) for one in comparison.shown] for name in names]
+    busy, exposed, hidden = np.nan_to_num(means)
     scale, unit = time_scale(float((busy + exposed).max()))
     bubbles = " and bubbles" if has_pipeline(comparison.shown_runs) else ""
     parts = {

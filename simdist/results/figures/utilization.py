@@ -46,10 +46,9 @@ def plot_utilization(
     known = list(dict.fromkeys((*order, *curves)))
     indices = dict(zip(known, choose_style_indices(known), strict=True))
     styles = line_styles(list(curves), [indices[label] for label in curves])
-    for label in curves:
+    for label, curve in curves.items():
         if indices[label] >= len(LINE_STYLES):  # it would repeat one of the first styles
             styles[label] = replace(styles[label], color="#AAAAAA")
-    for label, curve in curves.items():
         axes.plot(list(curve), list(curve.values()), label=label, **styles[label].keywords())
     set_bandwidth_axis(axes, [rate for curve in curves.values() for rate in curve])
     axes.set_xlabel(f"Slow-link {'upload rate' if is_upload else 'bandwidth'} (log scale)\n{conditions}")

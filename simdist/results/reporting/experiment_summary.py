@@ -193,8 +193,7 @@ def summarize_assumptions(comparison: Comparison) -> str:
 
 
 def _describe_ranks(settings: list[dict[str, Any]]) -> str:
-    text = _list_values(
-        format_setting(key, one.get(key)).removeprefix("rank ") for key in _RANK_KEYS for one in settings
-    )
+    ranks = (format_setting(key, one.get(key)) for key in _RANK_KEYS for one in settings)
+    text = _list_values(rank.removeprefix("rank ") for rank in ranks)
     relative = any(one.get("optimizer.rank_fraction") for one in settings)
     return f"{text} (d: the shorter side of a matrix)" if relative else text

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from simdist.results.figures.bytes import traffic_name
 from simdist.results.figures.fastest_ranges import get_range_color
 from simdist.results.figures.loss import loss_limits, mean_loss_curve
 from simdist.results.figures.style import LineStyle, assign_styles, loss_label
-from simdist.results.io.run_reader import Run
+from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column
 from simdist.results.reporting.headline import state_winner
 from simdist.results.reporting.step_timeline import summarize_trace
@@ -75,24 +76,15 @@ def build_target_data(comparisons: Sequence[Comparison]) -> dict[str, Any]:
 def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str, Any]:
     target = comparison.target
     alone = comparison.one_site
-    logs = {label: mean_over_seeds([*comparison.network_log_times[label].values()]) for label in comparison.reaching}
     near = find_near_misses(comparison)
-    lines = [
-        {
-            "name": label,
-            "points": _list_points(comparison.time_curves[label].items()),
-            "factor": _to_json(np.exp(one.half_width)),
-        }
-        for label, one in logs.items()
-    ]
-    lines += [
-        {
-            "name": label,
-            "points": _list_points(zip(comparison.timings.common, miss.seconds, strict=False)),
-            "miss": miss.text,
-        }
-        for label, miss in near.items()
-    ]
+    lines: list[dict[str, Any]] = []
+    for label in comparison.reaching:
+        points = _list_points(comparison.time_curves[label].items())
+        logs = mean_over_seeds([*comparison.network_log_times[label].values()])
+        lines.append({"name": label, "points": points, "factor": _to_json(np.exp(logs.half_width))})
+    for label, miss in near.items():
+        points = _list_points(zip(comparison.timings.common, miss.seconds, strict=False))
+        lines.append({"name": label, "points": points, "miss": miss.text})
     rated = [one.label for one in comparison.shown if not one.lacks_loss(target.kind)]
     return {
         "text": target.text,
@@ -100,7 +92,7 @@ def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> d
         "loss": target.plain_loss,
         "winners": [state_winner(comparison, at) for at in range(len(comparison.data.timed_networks))],
         "lines": lines,
-        "missed": [label for label in rated if label not in (*logs, *near)],
+        "missed": [label for label in rated if label not in (*comparison.reaching, *near)],
         "alone": alone and {"name": alone.label, "seconds": alone.seconds},
         "ranges": [
             {
@@ -132,23 +124,21 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
     own = {run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run)} for run in comparison.shown_runs}
 
     def line(method: Method) -> dict[str, Any]:
-        steps, losses = mean_loss_curve(method, own, kind, lambda columns: columns["step"])
-        sent, _ = mean_loss_curve(method, own, kind, lambda columns: columns["sent_bytes_total"])
-        seconds = [
-            mean_loss_curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0]
-            for _, tables in networks
-        ]
-        slow = mean_loss_curve(method, own, kind, lambda columns: columns["slow_link_bytes"])[0]
+        steps, losses = mean_loss_curve(method, own, kind, itemgetter("step"))
         keep = np.unique(np.linspace(0, len(steps) - 1, min(MAX_POINTS, len(steps))).astype(int))
+
+        def sample(tables: Mapping[Run, StepColumns], column: str) -> list[float | None]:
+            return _to_json(mean_loss_curve(method, tables, kind, itemgetter(column))[0][keep])
+
         return {
             "name": method.label,
             **_describe_style(styles[method.label]),
             "loss": _to_json(losses.mean[keep]),
             "half": _to_json(losses.half_width[keep]) if losses.count > 1 else None,
             "steps": _to_json(steps[keep]),
-            "bytes": _to_json(sent[keep]),
-            "slowLinkBytes": _to_json(slow[keep]) if comparison.data.uses_slow_links else None,
-            "seconds": [_to_json(each[keep]) for each in seconds],
+            "bytes": sample(own, "sent_bytes_total"),
+            "slowLinkBytes": sample(own, "slow_link_bytes") if comparison.data.uses_slow_links else None,
+            "seconds": [sample(tables, "simulated_seconds") for _, tables in networks],
         }
 
     return {
@@ -174,12 +164,10 @@ def _step_breakdown(run: Run, comparison: Comparison) -> dict[str, Any]:
     rows: list[list[Any]] = []
     if (run.timed_path / "ledger.parquet").exists():
         by = run.bytes_by(*LEDGER_KEYS).items()
-        entries: list[list[Any]] = [
-            [traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by
-        ]
-        rows, rest = entries[:MAX_LEDGER_ROWS], entries[MAX_LEDGER_ROWS:]
-        if rest:
-            rows.append([*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)])
+        rows = [[traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by]
+        if rest := rows[MAX_LEDGER_ROWS:]:
+            other = [*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)]
+            rows = [*rows[:MAX_LEDGER_ROWS], other]
     bandwidth = rate_label(run.bandwidth) if run.bandwidth else "the configured link rates"
     if comparison.alignment:  # no trace is simulated in memory
         bandwidth += ", with the run's own timing settings"

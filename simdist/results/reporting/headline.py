@@ -292,9 +292,8 @@ def _describe_times(comparison: Comparison) -> str:
     text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_network(networks[0])}"
     if others := {label: means[label][0] for label in reaching if label not in leaders}:
         other = _choose_reference(comparison, others)
-        gain = paired_difference(
-            *({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))
-        ).mean
+        slower, faster = ({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))
+        gain = paired_difference(slower, faster).mean
         if gain >= TIE_TOLERANCE:
             text += f" ({geomean_cell(mean_interval([gain]), RATIO_SCALES).text} as fast as {quote_label(other)})"
     if undecided := _list_undecided(comparison, comparison.time_ranking.at(0), leaders):
@@ -310,9 +309,8 @@ def _describe_losses(comparison: Comparison) -> str:
     verdict = comparison.data.final_loss_verdict
     loss = f"final {comparison.final_kind} loss"
     if verdict is None:
-        return (
-            "Training diverged" if any(run.diverged for run in comparison.shown_runs) else "No final loss was recorded"
-        )
+        has_diverged = any(run.diverged for run in comparison.shown_runs)
+        return "Training diverged" if has_diverged else "No final loss was recorded"
     cells = {label: mean_cell(mean_interval([*one.values()])) for label, one in comparison.data.final_losses.items()}
     value = cells[verdict.leader].text
     if len(comparison.shown) == 1:

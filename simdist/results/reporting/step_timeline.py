@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -68,30 +69,23 @@ def extract_timeline(events: Sequence[TraceEvent], skip_first: bool = False) -> 
     shown = workers[:: -(-len(workers) // count)]
     spans = sorted((event for event in spans if event["pid"] in shown), key=lambda event: event["ts"])[:MAX_SPANS]
     begin = spans[0]["ts"]
-    rows, names, kinds = (_Indexer() for _ in range(3))
-    for tid in sorted({event["tid"] for event in spans}):
-        rows.number(titles.get(tid, str(tid)))
+    rows = [*dict.fromkeys(titles.get(tid, str(tid)) for tid in sorted({event["tid"] for event in spans}))]
+    # These assign consecutive indices in order of first use.
+    names, kinds = (defaultdict[str, int](itertools.count().__next__) for _ in range(2))
     drawn = [
         [
             event["pid"],
-            rows.number(titles.get(event["tid"], str(event["tid"]))),
-            names.number(event["name"]),
-            kinds.number(traffic_name(str(event["args"].get("purpose") or event["name"].partition(" ")[0]), "")),
+            rows.index(titles.get(event["tid"], str(event["tid"]))),
+            names[event["name"]],
+            kinds[traffic_name(str(event["args"].get("purpose") or event["name"].partition(" ")[0]), "")],
             round(event["ts"] - begin, 2),
             round(event["dur"], 2),
         ]
         for event in spans
     ]
     length = max(event["ts"] + event["dur"] for event in spans) - begin
-    timeline_data = {"rows": [*rows], "names": [*names], "kinds": [*kinds], "spans": drawn}
+    timeline_data = {"rows": rows, "names": [*names], "kinds": [*kinds], "spans": drawn}
     return {"step": step, "workers": shown, "of": len(workers), "length": length, **timeline_data}
-
-
-class _Indexer(dict[str, int]):
-    """Assigns consecutive indices to strings in order of first use."""
-
-    def number(self, text: str) -> int:
-        return self.setdefault(text, len(self))
 
 
 # --- the network -------------------------------------------------------------------------------------------------

@@ -47,9 +47,8 @@ def _loss_cell(losses: Mapping[str, Mapping[int, float]], method: str, baseline:
     difference, significant = _difference(losses, None, method, baseline)
     if not math.isfinite(difference.mean):
         diverged = [label for label in (method, baseline) if math.inf in losses[label].values()]
-        return Cell(
-            f"{' and '.join(diverged)} diverged" if diverged else "no seed in common", decided=bool(significant)
-        )
+        text = f"{' and '.join(diverged)} diverged" if diverged else "no seed in common"
+        return Cell(text, decided=bool(significant))
     cell = mean_cell(Interval(float(difference.mean), float(difference.half_width), difference.count))
     return _mark_significant(replace(cell, text=f"+{cell.text}") if difference.mean > 0 else cell, bool(significant))
 

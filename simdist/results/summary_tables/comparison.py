@@ -69,20 +69,13 @@ def build_condition_table(comparison: Comparison) -> Table:
 
 def winners_table(comparison: Comparison) -> Table:
     """Return the best choice, its lead and its significance for each criterion; empty if there is only one choice."""
-    rows: list[Row] = [
-        [
-            question,
-            verdict.leader,
-            value,
-            _lead_cell(verdict, value, better),
-            _describe_significance(verdict, comparison.data.well_tuned),
-        ]
-        for question, verdict, value, better in _criteria(comparison)
-        if len(comparison.shown) > 1 or verdict.runner_up
-    ]
-    return Table(
-        "winners", "Best method by criterion", ["question", "ahead", "value", "lead over the next", "decided"], rows
-    )
+    rows: list[Row] = []
+    for question, verdict, value, better in _criteria(comparison):
+        if len(comparison.shown) > 1 or verdict.runner_up:
+            significance = _describe_significance(verdict, comparison.data.well_tuned)
+            rows.append([question, verdict.leader, value, _lead_cell(verdict, value, better), significance])
+    header = ["question", "ahead", "value", "lead over the next", "decided"]
+    return Table("winners", "Best method by criterion", header, rows)
 
 
 def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cell, str]]:
@@ -137,12 +130,8 @@ def _lead_cell(verdict: Verdict, value: Cell, better: str) -> Cell:
         text = f"{format_interval(lead.mean, lead.half_width)} below {second}" if lead.mean else f"tied with {second}"
         return Cell(text, lead.mean, lead.low, lead.high)
     ratio = geomean_cell(lead, RATIO_SCALES)
-    text = (
-        f"within {TIE_TOLERANCE:.1%} of {second}"
-        if abs(lead.mean) < TIE_TOLERANCE
-        else f"{ratio.text} {better} than {second}"
-    )
-    return Cell(text if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
+    gain = f"within {TIE_TOLERANCE:.1%} of" if abs(lead.mean) < TIE_TOLERANCE else f"{ratio.text} {better} than"
+    return Cell(f"{gain} {second}" if lead.mean else f"tied with {second}", ratio.value, ratio.low, ratio.high)
 
 
 def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:

@@ -76,10 +76,8 @@ def paper_table(comparison: Comparison) -> str:
         caption += f". –: not {'reported, or not ' if unreported else ''}reached with every seed"
     body = []
     for row, flags in enumerate(bold):
-        cells = [escape_latex(texts[row]) for _, texts, _ in columns]
-        body.append(
-            format_latex_row(rf"\textbf{{{cell}}}" if flag else cell for cell, flag in zip(cells, flags, strict=True))
-        )
+        cells = zip((escape_latex(texts[row]) for _, texts, _ in columns), flags, strict=True)
+        body.append(format_latex_row(rf"\textbf{{{cell}}}" if flag else cell for cell, flag in cells))
     head = _format_head([titles for titles, _, _ in columns], first_time)
     return format_latex_table("paper", f"{caption}.", len(columns), head, body, compact=True)
 

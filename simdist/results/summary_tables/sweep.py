@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from rich.table import Table
+from rich.box import SIMPLE_HEAD
+from rich.table import Column, Table
+from rich.text import Text
 
 #: spaces between columns; without borders, two keys and six numbers fit in 80 characters
 GAP = 2
@@ -24,10 +25,6 @@ def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) ->
         rows: (swept values, results) for each combination. The swept values are repeated in every table.
         width: the terminal width in characters.
     """
-    from rich.box import SIMPLE_HEAD
-    from rich.table import Column, Table
-    from rich.text import Text
-
     key_widths, result_widths = (
         {title: _width(title, [row[i][title] for row in rows]) for title in rows[0][i]} for i in (0, 1)
     )

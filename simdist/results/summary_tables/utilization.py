@@ -107,34 +107,17 @@ class UtilizationTable:
         return [row for row in self.rows if row.over == "bandwidth" and row.curve]
 
     def _needed_table(self) -> Table:
+        title = f"Bandwidth needed for a compute utilization{self._overrides_suffix}"
         header = ["run", *(f"{target:.0%}" for target in self.rows[0].needed), "at most"]
-        rows = [
-            [row.label, *(_format_requirement(row, rate) for rate in row.needed.values()), f"{row.max_utilization:.1%}"]
-            for row in self.rows
-        ]
-        return Table(
-            "bandwidth_needed",
-            f"Bandwidth needed for a compute utilization{self._overrides_suffix}",
-            header,
-            rows,
-            self._footnotes(),
-        )
+        rows = [[*_format_requirements(row, row.needed), f"{row.max_utilization:.1%}"] for row in self.rows]
+        return Table("bandwidth_needed", title, header, rows, self._footnotes())
 
     def _slowdown_table(self) -> Table:
         title = f"Bandwidth needed for a step time within X% of that on an ideal network{self._overrides_suffix}"
-        header = [
-            "run",
-            *(f"{longer:.0%}" for longer in self.rows[0].within),
-            "step on a free network",
-            "of it forward and backward",
-        ]
+        slowdowns = [f"{longer:.0%}" for longer in self.rows[0].within]
+        header = ["run", *slowdowns, "step on a free network", "of it forward and backward"]
         rows = [
-            [
-                row.label,
-                *(_format_requirement(row, rate) for rate in row.within.values()),
-                format_time(row.ideal_seconds),
-                _format_ideal_share(row),
-            ]
+            [*_format_requirements(row, row.within), format_time(row.ideal_seconds), _format_ideal_share(row)]
             for row in self.rows
         ]
         note = "Each run is compared with itself, so a run with slower computation may need less bandwidth"
@@ -200,12 +183,7 @@ class UtilizationTable:
         ]
         write_csv(folder / "utilisation.csv", ["run", "compute_utilisation", "bandwidth_bit_per_second"], needed)
         steps = [
-            [
-                row.label,
-                "inf" if math.isinf(rate) else f"{rate:.6g}",
-                f"{seconds:.6g}",
-                f"{row.model_seconds / seconds:.6g}",
-            ]
+            [row.label, *(f"{value:.6g}" for value in (rate, seconds, row.model_seconds / seconds))]
             for row in self.bandwidth_rows
             for rate, seconds in {**row.curve, math.inf: row.ideal_seconds}.items()
         ]
@@ -223,6 +201,10 @@ class UtilizationTable:
 def _relative_throughput(rows: Sequence[UtilizationCurve], seconds: Sequence[float]) -> list[str]:
     speeds = [row.samples / taken for row, taken in zip(rows, seconds, strict=True)]
     return [f"{speed / max(speeds):.0%}" for speed in speeds]
+
+
+def _format_requirements(row: UtilizationCurve, rates: Mapping[float, float | None]) -> list[str]:
+    return [row.label, *(_format_requirement(row, rate) for rate in rates.values())]
 
 
 def _format_requirement(row: UtilizationCurve, rate: float | None) -> str:
