@@ -24,8 +24,12 @@ CHEAP_SECONDS = 0.4
 CORE = ("optimizers", "linalg", "parallelism", "communication", "timing", "engines", "program", "codecs", "results")
 #: A line of the core is worth this many other lines.
 CORE_WEIGHT = 4
-#: These stay, although coverage cannot show their worth: they run child processes, or read files of the repository.
+#: These stay, although coverage cannot show their worth. They check the core's invariants on lines that other tests
+#: only execute, run child processes, or read files of the repository.
 REQUIRED = (
+    "tests/communication/",
+    "tests/optimizers/test_invariants.py",
+    "tests/timing/test_metamorphic.py",
     "tests/history/",
     "tests/ray/test_engine.py",
     "tests/launcher/test_steps.py::test_each_",

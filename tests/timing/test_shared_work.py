@@ -229,6 +229,17 @@ def test_evaluating_sections_first_changes_no_time(changes):
     assert describe(build_step_simulator(conditions, shortcuts=True).simulate(step)) == expected
 
 
+def test_omitted_micro_batches_keep_the_time_that_collectives_take_from_compute():
+    conditions = override(ISLANDS, {"overlap.policy": "fsdp", "compute.device": "a100", "compute.contention": 0.3})
+    # This makes the first micro-batch differ from the repeated one.
+    gather = CollectiveOp("all_gather", "shards", "param_gather", "root", "bf16", 4_000_000)
+    step = ((gather,), *STEP * 6, (ComputeOp(1e9, purpose="optimizer"),))
+    expected = build_step_simulator(conditions).simulate(step)
+    found = build_step_simulator(conditions, shortcuts=True).simulate(step)
+    assert found.short.omitted == 3
+    assert describe(found)[:3] == pytest.approx(describe(expected)[:3], rel=1e-9)
+
+
 class SerializingStar(Star):
     """A star whose latency depends on its bandwidth."""
 

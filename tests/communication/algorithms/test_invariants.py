@@ -65,6 +65,13 @@ def test_big_groups_send_the_bytes_of_the_closed_form(name: str, op: str, member
     check_bytes(PLANS[name](members), op, 10 * members + 7, members, 5)
 
 
+@every_plan
+def test_every_operation_sends_the_bytes_of_the_closed_form(name: str) -> None:
+    """The samples above leave out some operations of each algorithm, and no byte formula may escape the quick suite."""
+    for op in OPS:
+        check_bytes(PLANS[name](6), op, 67, 6, 4)
+
+
 def check_bytes(plan: Plan, op: str, payload: int, members: int, root: int) -> None:
     sent, received = sent_and_received(plan.rounds(op, payload, members, root), members)
     assert sent == plan.sent(op, payload, members, root)

@@ -376,6 +376,12 @@ def test_speeds_of_different_models_are_not_compared(tmp_path: Path) -> None:
     assert len(other.tables()) == 2
 
 
+def test_titles_name_the_overrides() -> None:
+    rows = [row("one", 1.0, 1e9)]
+    plain = UtilizationTable(rows, {}).tables()[0].title
+    assert UtilizationTable(rows, {}, ["compute.mfu=0.5"]).tables()[0].title == f"{plain}, with compute.mfu=0.5"
+
+
 def test_unreachable_target_adds_a_table_note() -> None:
     met, missed = row("met", 1.0, 1e9), replace(row("missed", 1.0, 1e9), needed={0.5: None})
     assert UtilizationTable([met], {}).tables()[0].note == ""
