@@ -56,12 +56,14 @@ CODECS = {
 RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("MuLoCo", 2)]
 
 
-def scenario() -> Scenario:
+def scenario(validation_batches: int = 64) -> Scenario:
     return Scenario(
         name="bandwidth-vs-convergence",
         steps=120,
         # The pinned PyTorch sources are the same text under every Python version.
-        workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64, corpus="torch"),
+        workload=ByteGPT(
+            width=96, depth=4, heads=4, context=64, batch=4, validation_batches=validation_batches, corpus="torch"
+        ),
         mesh=MeshSettings(replicas=2, shards=4, one_hop=True),
         optimizer=BEST["AdamW"],
         lr_schedule=LearningRate(warmup=12, shape="cosine", final=0.0),
@@ -94,12 +96,15 @@ def sweep() -> Sweep:
     for method, bits in RUNS:
         name = method.removesuffix(" (momentum)")  # so that the label fits into the figure
         methods[f"{bits}-bit {name}"] = build_method(method, bits)
-    return Sweep(name="bandwidth-vs-convergence", base=scenario(), methods=methods)
+    # Validating on all 64 batches, as the tuning did, would add a tenth to the training time.
+    return Sweep(name="bandwidth-vs-convergence", base=scenario(validation_batches=16), methods=methods)
 
 
 def choose_folder() -> str:
-    """Return ``OUT``, unless it holds the demo of simdist 0.5 or earlier, whose runs the report would include."""
-    return f"{OUT}_encoded" if Path(OUT, "AdamW").exists() else OUT
+    """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, whose runs have other settings."""
+    former_runs = ("AdamW", "16-bit-Muon")
+    free = (folder for folder in (OUT, f"{OUT}_encoded") if not any(Path(folder, run).exists() for run in former_runs))
+    return next(free, f"{OUT}_0.7")
 
 
 if __name__ == "__main__":

@@ -82,6 +82,8 @@ def test_demo_trains_into_another_folder_beside_an_older_demo(tmp_path, monkeypa
     assert demo.choose_folder() == demo.OUT
     Path(demo.OUT, "AdamW").mkdir()
     assert Path(demo.choose_folder()) == Path("runs/bandwidth_vs_convergence_encoded")
+    Path(demo.choose_folder(), "16-bit-Muon").mkdir(parents=True)
+    assert Path(demo.choose_folder()) == Path("runs/bandwidth_vs_convergence_0.7")
 
 
 @pytest.mark.slow
