@@ -51,8 +51,7 @@ CODECS = {
     4: "int4(bucket=64, rounding=nearest, scale_format=bf16)",
     8: "int8(bucket=64, rounding=nearest, scale_format=bf16)",
 }
-#: Each run's method and bits, from analysis/findings/encodings/trials.csv. The first ends highest, so all reach its
-#: loss, which is the report's target.
+#: Each run's method and bits, from analysis/findings/encodings/trials.csv. The first, highest loss is the target.
 RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("MuLoCo", 2)]
 
 
