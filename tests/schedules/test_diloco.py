@@ -158,7 +158,7 @@ def test_plan_skips_repeated_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert carried_out == [1, 2, 499, 500]
     assert planned.steps == 500
     carried_out.clear()
-    plan(diloco((2, 2), 5, steps=5, optimizer={"name": "dion", "lr": 0.1, "rank": 2}))
+    plan(diloco((2, 2), 5, steps=5, optimizer={"name": "dion", "lr": 0.1, "rank": 2, "average_buffers_every": 3}))
     assert carried_out == [1, 2, 3, 4, 5]
 
 
