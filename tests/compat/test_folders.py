@@ -86,8 +86,12 @@ def mark_folder(release, kind):
     return pytest.param(release, kind, marks=marks if is_quick else [*marks, pytest.mark.slow])
 
 
-@pytest.mark.parametrize(("release", "kind"), [mark_folder(*folder) for folder in FOLDERS])
-def test_load_retime_and_report(cli, release, kind):
+each_folder = pytest.mark.parametrize(("release", "kind"), [mark_folder(*folder) for folder in FOLDERS])
+
+
+@each_folder
+@pytest.mark.usefixtures("cli")
+def test_load_and_retime(release, kind):
     loaded = simdist.load(kind)
     for run in [loaded] if isinstance(loaded, simdist.Run) else loaded:
         stored = pandas.read_parquet(run.folder / "steps.parquet")
@@ -103,8 +107,12 @@ def test_load_retime_and_report(cli, release, kind):
             [slower] = run.retime(latency="100ms") if kind == "traced" else run.retime(bandwidth="1Mbit/s")
             assert slower.summary["simulated_seconds"] > run.summary["simulated_seconds"]
             assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
+
+
+@each_folder
+def test_report(cli, kind):
     assert Path(cli(f"report {kind}")["report"]).is_file()
-    notes = loaded.summary.get("notes", []) if kind in LAUNCHES else []
+    notes = simdist.load(kind).summary.get("notes", []) if kind in LAUNCHES else []
     comparison = compare([Path(kind)])
     stored = tuple(f": {note}." for run in comparison.runs for note in run.environment.get("notes", []))
     assert [one for one in comparison.notices() if not one.endswith(stored)] == [f"train.py: {note}." for note in notes]
