@@ -65,8 +65,8 @@ demo: $(RUNTIME) ## train, retime and plot bandwidth against convergence (ARGS="
 test: $(STAMP) ## run the quick test suite (about three minutes on two cores)
 	$(PYTEST) $(DURATIONS)
 
-test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
-	$(PYTEST) $(DURATIONS) -m slow
+test-slow: $(STAMP) ## run the expensive tests, and as many further cases of each test as CI has time for
+	$(PYTEST) $(DURATIONS) -m slow --seconds-per-test 1.5
 
 SINCE ?= HEAD
 

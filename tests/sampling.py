@@ -8,7 +8,8 @@ use every value. ``@pytest.mark.exhaustive`` leaves out a costly test or case th
 ``pytest --all-cases`` runs everything.
 
 Of the kept cases, ``@pytest.mark.sample(n)`` gives ``make test`` n that cover as many values and pairs as they can.
-``make test-slow`` runs the others, and the tests in ``deferred.txt`` (see ``quick_selection.py``).
+``make test-slow`` runs the others, and the tests in ``deferred.txt`` (see ``quick_selection.py``), within
+the seconds that ``time_budget.py`` gives each test.
 """
 
 import heapq
@@ -67,18 +68,18 @@ def cover_cases(cases: Sequence[tuple[Hashable, ...]], strength: int) -> set[int
 def find_redundant_cases(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     """Return the cases that only ``--all-cases`` runs."""
     redundant = {item for item in items if _is_exhaustive(item)}
-    for cases in _group_by_test([item for item in items if item not in redundant]):
+    for cases in group_by_test([item for item in items if item not in redundant]):
         marker = cases[0].get_closest_marker("cover")
         if marker or len([*cases[0].iter_markers("parametrize")]) >= 3:
             chosen = cover_cases(_identify(cases), marker.args[0] if marker else 2)
             redundant |= {case for index, case in enumerate(cases) if index not in chosen}
-    for cases in _group_by_test([item for item in items if item not in redundant]):
+    for cases in group_by_test([item for item in items if item not in redundant]):
         if marker := cases[0].get_closest_marker("limit"):
-            redundant |= {*cases} - _limit_cases(cases, *marker.args)
+            redundant |= {*cases} - limit_cases(cases, *marker.args)
     return redundant
 
 
-def _limit_cases(cases: list[pytest.Function], limit: int) -> set[pytest.Function]:
+def limit_cases(cases: list[pytest.Function], limit: int) -> set[pytest.Function]:
     """Return cases that use as many values as they can, and each method before a second variant of any.
 
     The order starts at another case for each test, so that tests of the same list keep different variants.
@@ -95,7 +96,7 @@ def mark_unsampled_as_slow(items: Sequence[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.partition("[")[0] in DEFERRED and not any(map(item.get_closest_marker, _NOT_QUICK)):
             item.add_marker(pytest.mark.slow)
-    for cases in _group_by_test([item for item in items if not any(map(item.get_closest_marker, _NOT_QUICK))]):
+    for cases in group_by_test([item for item in items if not any(map(item.get_closest_marker, _NOT_QUICK))]):
         if marker := cases[0].get_closest_marker("sample"):
             chosen = choose_cases(_identify(cases), *marker.args)
             for index, case in enumerate(cases):
@@ -108,7 +109,8 @@ def _is_exhaustive(item: pytest.Item) -> bool:
     return marker is not None and not any(re.search(one, item.callspec.id) for one in marker.kwargs.get("keep", ()))
 
 
-def _group_by_test(items: Sequence[pytest.Item]) -> list[list[pytest.Function]]:
+def group_by_test(items: Sequence[pytest.Item]) -> list[list[pytest.Function]]:
+    """Return the cases of each parametrized test."""
     tests = defaultdict(list)
     for item in items:
         if hasattr(item, "callspec"):
