@@ -13,6 +13,7 @@ NOT_RUN = {
     "pip install": "needs what a machine installs from; make install is the same",
     "tensorboard": "serves until it is ended",
     "ray": "needs a cluster that listens; tests/ray submits to its own",
+    "simdist demo": "tests/commands runs it at a smaller size",
     "simdist run scenarios/quickstart.py --engine ray --ray-address": "needs that cluster",
     "simdist run scenarios/four_shards.py --engine ray --ray-address": "needs that cluster",
     "simdist report runs/my-optimizer-study": "needs minutes of tuning first; tests/studies has a smaller study",

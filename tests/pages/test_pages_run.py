@@ -29,9 +29,9 @@ GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and 
 #: its blocks are independent, and have their own test
 PLANNING = "docs/plan.md"
 SMALL_MODEL = ["--set=workload.depth=1", "--set=workload.validation_batches=1"]
-#: Options for commands that two steps in the scenario files do not shorten enough. The demo reads the package's file.
+#: Options for commands that two steps in the scenario files do not shorten enough.
 SHORTER = {
-    "simdist demo": [*SMALL_MODEL, "--set=steps=2", "--set=workload.width=16", "--engine=stacked"],
+    "python scenarios/fsdp_optimizers.py": [*SMALL_MODEL, "--engine=stacked", "--no-report"],
     "simdist sweep": SMALL_MODEL,
     "simdist study": [
         *("--set=seeds=[0]", "--set=tuning.trials=3"),
