@@ -93,6 +93,7 @@ def test_both_loops_give_their_median_step_and_their_peak_memory(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_ranks_pass_with_the_cpu_as_the_device(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(gpu_checks, "_make_scenario", partial(gpu_checks._make_scenario, device="cpu"))

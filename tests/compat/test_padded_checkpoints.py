@@ -61,6 +61,7 @@ def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tm
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
+@pytest.mark.exhaustive
 def test_resume_on_one_actor_per_worker(tmp_path):
     run = assert_resumes_to_the_uninterrupted_results("padded-ray", tmp_path, {})
     assert run.summary["engine"] == "ray"

@@ -90,6 +90,7 @@ def run_together(count, folder):
     return [error for _, error in run_folder_jobs(jobs, folder, count, print, here=True)]
 
 
+@pytest.mark.exhaustive
 def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
     on_driver(stop_actors)
     assert on_driver(run_together, 3, tmp_path) == [""] * 3
@@ -98,6 +99,7 @@ def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
 @pytest.mark.parametrize(
     "workload", [{"name": "decoder", **TEXT, "hidden": 32, "vocabulary": 256}, describe_module("Convolutional")]
 )
+@pytest.mark.exhaustive
 def test_streaming_on_the_device_changes_no_bit(on_device, on_driver, workload):
     changes = {"mesh": {"shards": 2}, "workload": workload}
     assert on_driver(train, changes, **ON_RAY, streaming=True) == on_device(train, changes)

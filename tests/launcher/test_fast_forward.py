@@ -12,12 +12,12 @@ from tests.launcher.test_shapes_only import list_operations
 pytestmark = pytest.mark.usefixtures("warm_host")
 
 
-@pytest.mark.exhaustive(keep=["ddp"])
+@pytest.mark.exhaustive(keep=["ddp$"])
 @pytest.mark.parametrize(
     "styles",
     [
         "ddp",
-        pytest.param("ddp penalty", marks=pytest.mark.slow),
+        "ddp penalty",
         "compiled checkpoint reentrant",
         "fsdp",
         "counter shrinking",

@@ -32,6 +32,7 @@ def read_files(rank):
 
 
 @pytest.mark.parametrize(("ending", "status"), [("return", 0), ("raise", 3)])
+@pytest.mark.exhaustive
 def test_ranks_finish_their_files_under_an_address_space_limit(ending, status):
     limit = max(16 << 20, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") >> 10)
     shell = ["sh", "-c", f'ulimit -v {limit}; exec "$@"', "sh"]

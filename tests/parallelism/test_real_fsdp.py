@@ -209,6 +209,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Trained]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", [name for name, job in JOBS.items() if not job.ddp])
+@pytest.mark.exhaustive
 def test_gloo_collectives_match_the_fake_process_group(job: str, real: dict[str, list[Trained]]) -> None:
     expected = fake(JOBS[job].scenario, built(CUTS["blocks"]))
     for trained in real[job]:

@@ -171,6 +171,7 @@ def test_closing_an_actor_group_releases_its_cpus(project: Path, address: str) -
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_insufficient_resources_error_reports_cluster_capacity(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -323,6 +324,7 @@ def test_actor_restart_rejects_edited_code(project: Path, address: str, file: st
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_unresponsive_actor_is_logged_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -99,6 +99,7 @@ def test_results_equal_those_of_the_local_host(tmp_path: Path, capfd: pytest.Cap
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="finds processes through /proc")
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.exhaustive
 def test_killed_actor_is_reported_and_leaves_no_process(tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"actor 1\b.* 3 to 3"):
         launch(tmp_path, "run", "kill-actor", changes={"engine.name": "ray", "engine.workers_per_actor": 3})

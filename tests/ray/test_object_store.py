@@ -132,6 +132,7 @@ def list_whole_steps(store, url):
     ]
 
 
+@pytest.mark.exhaustive
 def test_actors_store_parts_beside_folder_markers_and_a_refused_command_writes_nothing(
     server, scenario, expected_hash, call
 ):

@@ -43,6 +43,7 @@ def test_shards_share_a_node_unless_there_is_only_one_replica(
 
 
 @pytest.mark.parametrize(("taken", "actors", "together"), [(0, 6, 3), (2, 4, 2)], ids=["small nodes", "another job"])
+@pytest.mark.exhaustive
 def test_group_that_fits_on_no_node_is_split_across_nodes(address: str, taken: int, actors: int, together: int) -> None:
     with ray.init(address):
         if taken:

@@ -53,12 +53,12 @@ checkpoint_transfer.write_new_file = write_own_file
 
 
 @contextmanager
-def pause_run(work, scenario):
-    """Start a run on three hosts, and yield the hosts, the paused driver and its output so far."""
+def pause_run(work, scenario, count=3):
+    """Start a run on ``count`` hosts, and yield the hosts, the paused driver and its output so far."""
     (work / "scenario.yaml").write_text(scenario)
     os.mkfifo(work / "pipe")
     (work / ".rayignore").write_text("pipe")
-    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(3, Path(folder)) as (head, *nodes):
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(count, Path(folder)) as (head, *nodes):
         address = f"{head.address}:{PORT}"
         head.ray("--head", "--port", str(PORT), "--include-dashboard=false")
         for node in nodes:
@@ -69,6 +69,19 @@ def pause_run(work, scenario):
             yield (head, *nodes), running, before
 
 
+def test_a_run_on_two_hosts_equals_inline(tmp_path):
+    with pause_run(tmp_path, SCENARIO, count=2) as ((head, _), running, before):
+        (tmp_path / "pipe").write_text("")
+        after = running.communicate(timeout=180)[0]
+        assert running.returncode == 0, after
+        summary = json.loads((head.folder / "run" / "summary.json").read_text())
+    assert re.search(r"2 Ray actors .* 2 of 2 nodes, .* connected by gloo", before), before
+    inline = simdist.run(tmp_path / "scenario.yaml", progress=False).summary
+    assert summary["params_sha256"] == inline["params_sha256"]
+    assert summary["ledger_sha256"] == inline["ledger_sha256"]
+
+
+@pytest.mark.exhaustive
 def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     with pause_run(tmp_path, SCENARIO) as ((head, *nodes), running, before):
         nodes[-1].end()

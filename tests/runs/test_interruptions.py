@@ -344,6 +344,7 @@ for work in (
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_sigterm_on_ray_during_a_recovery_and_after_disconnecting(warm_python, tmp_path):
     """In its own process, because Ray's disconnection would otherwise let SIGTERM end this one."""
     done = warm_python.run("-c", RAY_SCRIPT, cwd=tmp_path)

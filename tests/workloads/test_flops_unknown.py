@@ -164,6 +164,7 @@ def test_matrix_work_is_never_taken_for_none(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.exhaustive
 def test_none_of_torchs_own_samples_raises_a_false_alarm(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
 ) -> None:

@@ -106,6 +106,7 @@ def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     plan_pair(tmp_path)
     grid = {"overlap.policy": ["dataflow", "none"]}

@@ -122,6 +122,7 @@ def seconds(run: Path) -> list[float]:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_points_that_bring_actors_of_their_own_run_side_by_side(call: Call, tmp_path: Path) -> None:
     over = ["--over", "engine.name=inline,ray", "--over", "seed=0,1", "--set", "checkpoint.every=2"]
     status, printed, errors = call(*over, "--out", str(tmp_path / "out"), "--parallel", "2")
