@@ -249,7 +249,6 @@ def resume(python: WarmPython, folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("_", ROUNDS)
-@pytest.mark.exhaustive
 def test_run_resumes_exactly_after_the_driver_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any], warm_python: WarmPython
 ) -> None:
