@@ -44,6 +44,17 @@ def test_the_former_report_function_writes_the_same_report(monkeypatch: pytest.M
     assert former(["runs"], "out", 2.5, ["seed"]) == ((["runs"], "out"), {"target": 2.5, "by": ["seed"]})
 
 
+def test_differing_settings_have_their_own_columns_until_there_are_too_many() -> None:
+    def tabulate(keys: str):
+        runs = [SimpleNamespace(label=f"run {n}", scenario=dict.fromkeys(keys, n)) for n in (1, 2)]
+        return reports._differences_table(runs)
+
+    assert tabulate("abcdef").header == ["run", *"abcdef"]
+    merged = tabulate("abcdefg")
+    assert merged.header == ["run", "settings"]
+    assert merged.rows[1] == ["run 2", "a=2, b=2, c=2, d=2, e=2, f=2, g=2"]
+
+
 @pytest.fixture
 def unpainted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Figures are made, but not written, which takes most of the time."""
