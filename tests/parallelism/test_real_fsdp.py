@@ -98,7 +98,7 @@ def simulated(chosen: Scenario, task: Task) -> Trained:
             ledger.add_step(1, outcome.ops, [(0.0, 0.0)] * count)
             table = ledger.columns()
             rows = zip(table["op"], table["group_size"], table["payload_bytes"], strict=True)
-            steps.append([Seen(*row) for row in rows])  # type: ignore[arg-type] # columns are objects
+            steps.append([Seen(*row) for row in rows])
         return Trained(steps, engine.parameters())
 
 

@@ -114,7 +114,7 @@ def test_actors_spread_over_nodes_and_run_the_uploaded_project(
             away()
         with engine:
             if on_ray:
-                nodes = engine._group.call("node")  # type: ignore[attr-defined]  # a RayEngine
+                nodes = engine._group.call("node")
                 held = ray.util.placement_group_table().values()
                 assert [each["strategy"] for each in held if each["state"] == "CREATED"] == ["SPREAD"]
             outcomes = list(engine.steps(1, 3))

@@ -38,7 +38,7 @@ def test_shards_share_a_node_unless_there_is_only_one_replica(
         }
     )
     with build_engine(scenario, build_job(scenario, build_task(scenario)), address) as engine:
-        nodes = engine._group.call("node")  # type: ignore[attr-defined]  # a RayEngine
+        nodes = engine._group.call("node")
     assert [len([*same]) for _, same in groupby(nodes)] == on_nodes
 
 

@@ -44,8 +44,8 @@ def plain(chosen: Scenario) -> dict[str, Tensor]:
         for place, (copy, optimizer) in enumerate(zip(copies, inner, strict=True)):
             optimizer.zero_grad()
             for shard in range(shards):
-                loss: Tensor = task.loss(copy, task.batch(place * shards + shard, step)) / shards  # type: ignore[attr-defined]
-                loss.backward()  # type: ignore[no-untyped-call]
+                loss: Tensor = task.loss(copy, task.batch(place * shards + shard, step)) / shards
+                loss.backward()
             optimizer.step()
         if step % EVERY == 0:
             for name, x in anchor.items():

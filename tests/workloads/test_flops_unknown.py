@@ -32,7 +32,10 @@ def fused_mlp() -> Iterator[Any]:
     """An operation of the user's own, differentiable, that runs on shapes, too."""
     library = torch.library.Library("simdist_tests", "FRAGMENT")
     torch.library.define("simdist_tests::fused_mlp", "(Tensor x, Tensor w) -> Tensor", lib=library)
-    kernel = lambda x, w: (x @ w).relu() @ w  # noqa: E731
+
+    def kernel(x, w):
+        return (x @ w).relu() @ w
+
     torch.library.impl("simdist_tests::fused_mlp", "CPU", kernel, lib=library)
     torch.library.register_fake("simdist_tests::fused_mlp", lambda x, w: torch.empty_like(x), lib=library)
     torch.library.register_autograd("simdist_tests::fused_mlp", lambda ctx, g: (g, None), lib=library)
@@ -123,7 +126,9 @@ def test_indices_may_leave_for_bookkeeping() -> None:
 
 
 def test_several_are_named_in_one_line_the_largest_first(fused_mlp: Any) -> None:
-    both = lambda given, weight: fused_mlp(given, weight) + InNumpy.apply(given, weight)  # noqa: E731
+    def both(given, weight):
+        return fused_mlp(given, weight) + InNumpy.apply(given, weight)
+
     line = str(counted(both, x(5, 4), x(4, 4)).unknown)
     assert line.index("simdist_tests::fused_mlp") < line.index("Tensor.numpy")
     assert re.search(r"their FLOPs.* 0\b", line)
