@@ -52,6 +52,7 @@ from simdist.scenario.stacking import find_custom_methods, list_per_worker_metho
 from simdist.scenario.streaming import MIN_STREAMED_BYTES, find_streaming_obstacle
 from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules import Job
+from simdist.settings import is_built_in
 from simdist.timing.pacing import Pacer, guard_long_sleeps
 
 if TYPE_CHECKING:
@@ -451,6 +452,9 @@ def _program_in_actor(inputs: DriverInputs, workers: int, pads_stacks: bool, str
     scenario, job = _job_in_actor(inputs, workers, pads_stacks, streams)
     if job.streams:
         lower_allocator_thresholds()  # in case that the actor has no jemalloc
+    # Workers that rejoin start again, and users' classes may read the initial parameters at any time.
+    is_known = is_built_in(scenario.schedule) and is_built_in(scenario.workload)
+    job.task.keeps_initial = not (is_known and scenario.lockstep_by_default)
     return build_program(scenario, job)
 
 

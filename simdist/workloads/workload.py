@@ -173,6 +173,7 @@ class Task(LegacyTask, ABC):
         expert_split: Like ``tensor_split``, for expert parallelism.
         label_counter: Counts a micro-batch's labels to weight its loss within a step, or is None for equal weights.
         streaming_obstacle: Why workers must gather the whole model, or None if passes can use :meth:`page_params`.
+        keeps_initial: Whether :meth:`initial` must still work once training has begun.
         shares_module: Whether all passes in a process use one module, so that they cannot take turns.
     """
 
@@ -194,6 +195,7 @@ class Task(LegacyTask, ABC):
     expert_split: ExpertSplit | None = None
     label_counter: LabelCounter | None = None
     streaming_obstacle: str | None = "the workload has its own Task class"
+    keeps_initial: bool = True
     shares_module: bool = False
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False

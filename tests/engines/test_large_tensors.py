@@ -1,5 +1,7 @@
 """The fast paths for large tensors change no bits. Lowered thresholds make small models take them."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from torch import nn
@@ -15,6 +17,7 @@ from simdist.optimizers.low_rank.variant import LowRankVariant
 from simdist.parallelism import layout
 from simdist.program import mapped_tensors
 from simdist.program.objective import MicroBatch, RngKey
+from simdist.runs import builders
 from simdist.runs.builders import build_task
 from simdist.schedules.every_step import EveryStep, EveryStepProgram
 from simdist.workloads.module_adapter import module_task, param_swap, tied_embeddings
@@ -184,6 +187,27 @@ def test_initial_values_leave_memory_after_the_first_pass(monkeypatch):
     task.differentiate(expected, {}, MicroBatch(task.batch(0, 1), RngKey(0, 1)), lambda loss: loss)
     assert all(mapped_tensors.is_mapped(task.read_initial(spec)) for unit in task.units for spec in unit.params)
     torch.testing.assert_close(task.initial(), expected, rtol=0, atol=0)
+
+
+class OwnSchedule(EveryStep):
+    name: str = "own"
+
+
+@pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_an_actor_frees_its_initial_values_unless_a_users_schedule_may_read_them(streams, is_needed, monkeypatch):
+    lower_thresholds(monkeypatch)
+    schedule = OwnSchedule() if is_needed else EveryStep()
+    scenario = make_scenario(streams, workload=describe_module("Plain"), schedule=schedule)
+    others = [*mapped_tensors._storages.values()]
+    task = build_task(scenario, hosts_workers=True)
+    monkeypatch.setattr(builders, "_job_in_actor", lambda *args: (scenario, builders.build_job(scenario, task)))
+    builders._program_in_actor(None, 1, False)
+    expected = task.initial()
+    task.differentiate(expected, {}, MicroBatch(task.batch(0, 1), RngKey(0, 1)), lambda loss: loss)
+    assert (len(mapped_tensors._storages) > len(others)) == is_needed
+    with nullcontext() if is_needed else pytest.raises(RunError):
+        torch.testing.assert_close(task.initial(), expected, rtol=0, atol=0)
 
 
 def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, monkeypatch):

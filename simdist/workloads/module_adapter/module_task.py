@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -157,7 +158,7 @@ class ModuleTask(Task):
         )
         start = self._initial
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
-        self._should_map = sum(x.nbytes for x in start.values()) >= MIN_OFFLOADED_BYTES
+        self._has_trained = False
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
 
@@ -261,11 +262,25 @@ class ModuleTask(Task):
         return self.module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
-        return {name: x.to(self._device) for name, x in self._values.copy_values(self._initial).items()}
+        return {name: x.to(self._device) for name, x in self._values.copy_values(self._get_initial()).items()}
 
     def read_initial(self, spec: ParamSpec) -> Tensor:
         release_mapped_pages()  # those of the parameters that were read before
-        return self._initial[spec.name].to(self._device)
+        return self._get_initial()[spec.name].to(self._device)
+
+    def _get_initial(self) -> dict[str, Tensor]:
+        if self._has_trained and not self.keeps_initial:
+            raise RunError("this actor has freed its initial parameters; engine.name=inline keeps them")
+        return self._initial
+
+    def _free_initial(self) -> None:
+        """Keep only the shapes of the initial parameters, or move large ones that may still be needed to files."""
+        # The passes that measure the costs of other batch shapes also need them.
+        if not (self.keeps_initial or self.scale_costs):
+            self._initial = {name: make_placeholder(x.shape, x.dtype, x.device) for name, x in self._initial.items()}
+            gc.collect()  # the pagers of the trial passes refer to them, and to themselves
+        elif sum(x.nbytes for x in self._initial.values()) >= MIN_OFFLOADED_BYTES:
+            self._initial = {name: map_to_file(x) for name, x in self._initial.items()}
 
     def buffers(self) -> dict[str, Tensor]:
         return {name: x.clone() for name, x in self._changing.items()}
@@ -368,9 +383,9 @@ class ModuleTask(Task):
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
         embedding = None if self._values.pager else self._embedding  # a pager takes each gradient at once
         loss = run_backward(lambda: part(skip_empty_means(partial(self.run, params, buffers, micro))), embedding)
-        if self._should_map:  # once training has begun, they are rarely needed
-            self._should_map = False
-            self._initial = {name: map_to_file(x) for name, x in self._initial.items()}
+        if not self._has_trained:
+            self._has_trained = True
+            self._free_initial()
         gradients = self._values.pop_gradients(params)
         return MicroBatchResult(
             loss.detach(), gradients, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
