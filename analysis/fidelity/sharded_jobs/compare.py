@@ -68,7 +68,19 @@ def render_results(steps: pd.DataFrame) -> str:
         _format_table(["Step time", "Jobs", "simdist", "Compute + bytes / bandwidth"], by_layout),
         _format_table(["Crossover, in Mbit/s", "Measured", "simdist", "Compute + bytes / bandwidth"], rates),
     ]
-    return "\n\n".join([textwrap.fill(verdict, 120), *tables])
+    return "\n\n".join([textwrap.fill(verdict, 120), *tables, textwrap.fill(describe_orders(steps), 120)])
+
+
+def describe_orders(steps: pd.DataFrame) -> str:
+    """Say how often each predictor picks the faster of two methods on a link, and what a wrong pick costs at most."""
+    pairs = steps.merge(steps, on=[*Case._fields]).query("measured_x > measured_y")
+    costs = pairs.measured_x / pairs.measured_y - 1
+    own, formula = (costs[pairs[f"{name}_x"] <= pairs[f"{name}_y"]] for name in PREDICTORS)
+    return (
+        f"A count that was added afterwards shows what the misses cost. Of {len(pairs)} pairs of methods on one link, "
+        f"simdist picks the slower in {len(own)}, whose step is at most {max(own, default=0):.0%} longer. The formula "
+        f"does so in {len(formula)}, with up to {max(formula, default=0):.0%}."
+    )
 
 
 def _count_close(crossovers: pd.DataFrame, column: str) -> str:

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 
 from analysis.fidelity.real_links.links import Hosts
 from analysis.fidelity.sharded_jobs.cases import LAYOUTS, Case
+from simdist.measurement.result_file import edit_result
 
 #: Jumbo frames, because the ranks have no core to spare for the test bed's packets.
 MTU = 9000
@@ -30,4 +31,6 @@ def measure_cases(scenario: Path, cases: Sequence[Case], folder: Path) -> None:
             draft = Path(scratch, case.file_name)
             command = ["measure", str(scenario), *mesh, f"--out={draft}"]
             hosts.launch(Path(__file__).with_name("on_host.py"), command, timeout=900)
+            with edit_result(draft) as result:
+                del result["machine"]["command"]  # it has this machine's paths
             shutil.move(draft, folder / case.file_name)

@@ -1,0 +1,775 @@
+machine:
+  versions:
+    python: 3.11.7
+    simdist: 0.8.0
+    torch: 2.13.0+cpu
+    numpy: 2.4.6
+    ray: 2.60.0
+    pyarrow: 26.0.1
+    networkx: 3.6.1
+    pydantic: 2.14.3
+  git_revision: a184b75474d60357ab4b09769d08a3929d4b9571
+  host:
+    name: vm
+    platform: Linux-7.3.0-fc-v793-x86_64-with-glibc2.36
+    processor: x86_64
+    cpus: 2
+skipped: {}
+methods:
+  AdamW:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: AdamW
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: adamw
+        lr: 0.003
+        weight_decay: 0.0
+        betas:
+        - 0.9
+        - 0.95
+        eps: 1.0e-08
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.016097150000000227
+      backward: 0.01994581100000037
+      optimizer: 0.007613272999999587
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 1.8699930344998847
+      - 2.0681653024998923
+      - 2.0130515870000636
+      - 2.065230295999754
+      - 2.061761930500097
+      - 2.0067092375002176
+      - 2.0755538789999264
+      losses:
+      - 5.494055509567261
+      - 4.940214157104492
+      - 4.657567501068115
+      - 4.1512250900268555
+      - 4.086816787719727
+      - 3.83700692653656
+      - 3.6463183164596558
+      sent_bytes:
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      step_seconds: 2.061761930500097
+      step_bytes: 4010112.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 1.973534268466698
+      - 1.973534268466698
+      - 1.9735342684666977
+      - 1.9735342684666985
+      - 1.9735342684666985
+      - 1.9735342684666985
+      - 1.9735342684666985
+      losses:
+      - 5.49405574798584
+      - 4.940214157104492
+      - 4.657567501068115
+      - 4.1512250900268555
+      - 4.086816787719727
+      - 3.8370070457458496
+      - 3.6463184356689453
+      sent_bytes:
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      step_seconds: 1.9735342684666985
+      step_bytes: 4005792.0
+    step_error: -0.04279236158560662
+    loss_error: 4.3395733505064714e-08
+  Muon:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: Muon
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: muon
+        lr: 0.02
+        weight_decay: 0.0
+        scale: spectral_clipped
+        auxiliary:
+          name: adamw
+          lr: 0.001
+          weight_decay: 0.0
+          betas:
+          - 0.9
+          - 0.95
+          eps: 1.0e-08
+        mu: 0.95
+        convention: ema
+        nesterov: true
+        kernel: newton_schulz
+        coefficients: jordan
+        ns_steps: 5
+        ns_dtype: same
+        symmetric_kernels: false
+        form: owner
+        returns: updates
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.017530584000000182
+      backward: 0.02389137599999902
+      optimizer: 0.021785167000000882
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 2.458828540000013
+      - 2.5199596835000193
+      - 2.579498643000079
+      - 2.5185247959996104
+      - 2.5493936889999986
+      - 2.5310294584999156
+      - 2.5389808904999427
+      losses:
+      - 5.494055509567261
+      - 5.208232879638672
+      - 5.051663398742676
+      - 4.683004856109619
+      - 4.757381916046143
+      - 4.53767728805542
+      - 4.436203718185425
+      sent_bytes:
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      step_seconds: 2.5389808904999427
+      step_bytes: 4924608.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 2.6585860489894824
+      - 2.6585860489894824
+      - 2.6585860489894824
+      - 2.6585860489894824
+      - 2.6585860489894824
+      - 2.6585860489894824
+      - 2.6585860489894806
+      losses:
+      - 5.49405574798584
+      - 5.208232879638672
+      - 5.051663398742676
+      - 4.683004856109619
+      - 4.757381916046143
+      - 4.53767728805542
+      - 4.436203956604004
+      sent_bytes:
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      step_seconds: 2.6585860489894824
+      step_bytes: 4919712.0
+    step_error: 0.04710754576257892
+    loss_error: 4.3395733505064714e-08
+  Orth-Dion:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: Orth-Dion
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: orth_dion
+        lr: 0.02
+        weight_decay: 0.0
+        scale: spectral
+        auxiliary:
+          name: adamw
+          lr: 0.001
+          weight_decay: 0.0
+          betas:
+          - 0.9
+          - 0.95
+          eps: 1.0e-08
+        rank: null
+        rank_fraction: 0.125
+        rank_multiple: 1
+        left_factor: householder
+        cqr_warmup: 150
+        left_side: columns
+        state_dtype: same
+        average_buffers_every: 0
+        cleared: average
+        right_factor: qr_pos
+        orthonormalization: gram
+        gram_passes: 2
+        tau: null
+        block: null
+        signs: fixed
+        error_feedback: code
+        beta: 0.5
+        form: momentum
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.018428657999999487
+      backward: 0.023984796000002362
+      optimizer: 0.0201388110000007
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 1.8197691244999987
+      - 2.1456694820001303
+      - 2.191548448499816
+      - 1.98685798050019
+      - 2.123670081
+      - 2.1818658629999845
+      - 2.2118119620001835
+      losses:
+      - 5.494055509567261
+      - 5.225976943969727
+      - 5.056491136550903
+      - 4.683255195617676
+      - 4.77054238319397
+      - 4.554615020751953
+      - 4.469020366668701
+      sent_bytes:
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      step_seconds: 2.1818658629999845
+      step_bytes: 4287184.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 2.1481205891732675
+      - 2.1481205891732675
+      - 2.148120589173268
+      - 2.148120589173267
+      - 2.148120589173267
+      - 2.148120589173267
+      - 2.148120589173267
+      losses:
+      - 5.49405574798584
+      - 5.225976943969727
+      - 5.056490898132324
+      - 4.683255195617676
+      - 4.770542144775391
+      - 4.554615020751953
+      - 4.469020843505859
+      sent_bytes:
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      step_seconds: 2.148120589173267
+      step_bytes: 4280416.0
+    step_error: -0.015466245839842352
+    loss_error: 8.679146701012943e-08
+job:
+  ranks: 2
+  hosts: 2
+  backend: gloo
+  device: cpu
+links:
+  median_error: 0.10038917958993099
+  comparisons:
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.013691140999981144
+    predicted: 0.010739111318118305
+    size_bytes: 2048
+    error: -0.21561604557771363
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.013466735000065455
+    predicted: 0.013028445272473219
+    size_bytes: 8192
+    error: -0.03254610175295691
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.013813863999985188
+    predicted: 0.022185781089892873
+    size_bytes: 32768
+    error: 0.6060517962183978
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.05344938450002701
+    predicted: 0.058815124359571494
+    size_bytes: 131072
+    error: 0.10038917958993099
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.21306625449983585
+    predicted: 0.205332497438286
+    size_bytes: 524288
+    error: -0.03629742813898207
+  notes: []
+network:
+  topology: star
+  collectives: gloo
+  bandwidth: 21.47Mbit/s
+  latency: 1.247ms

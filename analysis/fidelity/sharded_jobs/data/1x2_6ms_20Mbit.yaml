@@ -1,0 +1,775 @@
+machine:
+  versions:
+    python: 3.11.7
+    simdist: 0.8.0
+    torch: 2.13.0+cpu
+    numpy: 2.4.6
+    ray: 2.60.0
+    pyarrow: 26.0.1
+    networkx: 3.6.1
+    pydantic: 2.14.3
+  git_revision: a184b75474d60357ab4b09769d08a3929d4b9571
+  host:
+    name: vm
+    platform: Linux-7.3.0-fc-v793-x86_64-with-glibc2.36
+    processor: x86_64
+    cpus: 2
+skipped: {}
+methods:
+  AdamW:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: AdamW
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: adamw
+        lr: 0.003
+        weight_decay: 0.0
+        betas:
+        - 0.9
+        - 0.95
+        eps: 1.0e-08
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.019264224000000496
+      backward: 0.024768666000002604
+      optimizer: 0.010020690000000165
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 1.837031331999924
+      - 2.1262119259999963
+      - 1.7868674320000082
+      - 1.8785860399999592
+      - 2.1334268905000044
+      - 2.2202243665000196
+      - 2.0891029865001656
+      losses:
+      - 5.494055509567261
+      - 4.940214157104492
+      - 4.657567501068115
+      - 4.1512250900268555
+      - 4.086816787719727
+      - 3.83700692653656
+      - 3.6463183164596558
+      sent_bytes:
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      - 4010112.0
+      step_seconds: 2.0891029865001656
+      step_bytes: 4010112.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 2.187015446931483
+      - 2.187015446931483
+      - 2.1870154469314835
+      - 2.1870154469314826
+      - 2.1870154469314826
+      - 2.1870154469314826
+      - 2.1870154469314826
+      losses:
+      - 5.49405574798584
+      - 4.940214157104492
+      - 4.657567501068115
+      - 4.1512250900268555
+      - 4.086816787719727
+      - 3.8370070457458496
+      - 3.6463184356689453
+      sent_bytes:
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      - 4005792.0
+      step_seconds: 2.1870154469314826
+      step_bytes: 4005792.0
+    step_error: 0.046868182690863014
+    loss_error: 4.3395733505064714e-08
+  Muon:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: Muon
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: muon
+        lr: 0.02
+        weight_decay: 0.0
+        scale: spectral_clipped
+        auxiliary:
+          name: adamw
+          lr: 0.001
+          weight_decay: 0.0
+          betas:
+          - 0.9
+          - 0.95
+          eps: 1.0e-08
+        mu: 0.95
+        convention: ema
+        nesterov: true
+        kernel: newton_schulz
+        coefficients: jordan
+        ns_steps: 5
+        ns_dtype: same
+        symmetric_kernels: false
+        form: owner
+        returns: updates
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.020526845000000904
+      backward: 0.023169016999995407
+      optimizer: 0.0268672369999976
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 2.7215831144999356
+      - 2.917115706499999
+      - 2.8841126754999777
+      - 2.8881266094999773
+      - 2.7742658905000326
+      - 2.793932684499964
+      - 2.674455786000067
+      losses:
+      - 5.494055509567261
+      - 5.208232879638672
+      - 5.051663398742676
+      - 4.683004856109619
+      - 4.757381916046143
+      - 4.53767728805542
+      - 4.436203718185425
+      sent_bytes:
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      - 4924608.0
+      step_seconds: 2.793932684499964
+      step_bytes: 4924608.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 2.6141006786512326
+      - 2.6141006786512326
+      - 2.6141006786512326
+      - 2.6141006786512326
+      - 2.6141006786512335
+      - 2.6141006786512335
+      - 2.6141006786512335
+      losses:
+      - 5.49405574798584
+      - 5.208232879638672
+      - 5.051663398742676
+      - 4.683004856109619
+      - 4.757381916046143
+      - 4.53767728805542
+      - 4.436203956604004
+      sent_bytes:
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      - 4919712.0
+      step_seconds: 2.6141006786512335
+      step_bytes: 4919712.0
+    step_error: -0.06436518919958001
+    loss_error: 4.3395733505064714e-08
+  Orth-Dion:
+    window:
+      warmup: 2
+      period: 1
+      periods: 5
+    scenario:
+      name: run
+      label: Orth-Dion
+      seed: 0
+      steps: 100
+      dtype: float32
+      precision:
+        param_dtype: null
+        reduce_dtype: null
+        output_dtype: null
+      workload:
+        name: decoder
+        width: 112
+        depth: 3
+        heads: 4
+        kv_heads: null
+        hidden: 304
+        vocabulary: 256
+        context: 48
+        batch: 4
+        norm: rms
+        positions: rotary
+        window: null
+        rotary_base: 10000.0
+        mlp: swiglu
+        biases: false
+        tied: false
+        attention: fused
+        corpus: torch
+        format: auto
+        parts: auto
+        field: text
+        validation_batches: 4
+        repeat: false
+        partition: null
+      mesh:
+        replicas: 1
+        shards: 2
+        stages: 1
+        split_at: null
+        workers: null
+        reshard_after_forward: null
+        gradient_sync: null
+        matrix_batches: null
+      optimizer:
+        name: orth_dion
+        lr: 0.02
+        weight_decay: 0.0
+        scale: spectral
+        auxiliary:
+          name: adamw
+          lr: 0.001
+          weight_decay: 0.0
+          betas:
+          - 0.9
+          - 0.95
+          eps: 1.0e-08
+        rank: null
+        rank_fraction: 0.125
+        rank_multiple: 1
+        left_factor: householder
+        cqr_warmup: 150
+        left_side: columns
+        state_dtype: same
+        average_buffers_every: 0
+        cleared: average
+        right_factor: qr_pos
+        orthonormalization: gram
+        gram_passes: 2
+        tau: null
+        block: null
+        signs: fixed
+        error_feedback: code
+        beta: 0.5
+        form: momentum
+      schedule:
+        name: every_step
+      lr_schedule:
+        warmup: 0
+        shape: constant
+        final: 0.0
+        decay_fraction: null
+        milestones: []
+        gamma: 0.1
+        scaling: none
+        reference_batch: null
+        warmup_from: zero
+      accumulate: 1
+      accumulate_sync: last
+      clip_grad_norm: null
+      clip_grad_scope: global
+      activation_checkpointing: none
+      weight_decay_groups: {}
+      wire:
+        params: null
+        grads: null
+        factors: null
+        statistics: null
+        vectors: null
+        outer: null
+        activations: null
+        activation_grads: null
+      compression:
+        replicas: null
+        shards: null
+      attack: null
+      network:
+        speed: null
+        duplex: full
+        mtu: null
+        header_bytes: 52
+        frame_bytes: 38
+        message_overhead: 0s
+        initial_window: null
+        window: null
+        parallel_connections: null
+        host_bandwidth_per_worker: null
+        host_bandwidth_shared: null
+        host_latency: 0s
+        jitter: null
+        trace: null
+        outages: []
+        host_count: null
+        workers_per_host: 1
+        placement: packed
+        topology: star
+        bandwidth: 1Gbit/s
+        upload: null
+        latency: 5.0e-05
+        routing: shortest
+        ecmp_seed: 0
+        collectives: ring
+        mode: simulated
+      compute:
+        device: h100
+        software: unknown
+        fit: 3
+        mfu: 0.4
+        peak_flops: null
+        peaks: {}
+        mbu: 0.8
+        peak_memory: null
+        memory: null
+        products: null
+        factorisation: null
+        launch: null
+        contention: null
+        tf32: false
+        speeds: {}
+        groups: []
+        profile: null
+        codec: priced
+        stragglers: null
+      overlap:
+        policy: none
+      engine:
+        name: inline
+        actors: null
+        workers_per_actor: null
+        block: inline
+        device: cpu
+        deterministic: false
+        threads: null
+        retries: null
+        ports: null
+        other_arithmetic: warn
+        chunk: null
+        lockstep: null
+      evaluation:
+        every: 0
+        ema: null
+        of: mean
+        swa: null
+      diagnostics:
+        every: 0
+      checkpoint:
+        every: null
+        every_seconds: 600.0
+        keep: 2
+        save_model: null
+    profile:
+      forward: 0.024269808999999753
+      backward: 0.032983985999997856
+      optimizer: 0.02993862699999994
+    ranks_per_core: 1.0
+    measured:
+      seconds:
+      - 2.326491767499988
+      - 2.253764105000073
+      - 1.9505452409999862
+      - 2.2591674954999235
+      - 2.2762850615000616
+      - 2.2701329349999924
+      - 2.3973896730000206
+      losses:
+      - 5.494055509567261
+      - 5.225976943969727
+      - 5.056491136550903
+      - 4.683255195617676
+      - 4.77054238319397
+      - 4.554615020751953
+      - 4.469020366668701
+      sent_bytes:
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      - 4287184.0
+      step_seconds: 2.2701329349999924
+      step_bytes: 4287184.0
+    notes: []
+    overrides: {}
+    predicted:
+      seconds:
+      - 2.4214242392790437
+      - 2.4214242392790437
+      - 2.4214242392790437
+      - 2.4214242392790437
+      - 2.4214242392790446
+      - 2.4214242392790446
+      - 2.4214242392790446
+      losses:
+      - 5.49405574798584
+      - 5.225976943969727
+      - 5.056490898132324
+      - 4.683255195617676
+      - 4.770542144775391
+      - 4.554615020751953
+      - 4.469020843505859
+      sent_bytes:
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      - 4280416.0
+      step_seconds: 2.4214242392790446
+      step_bytes: 4280416.0
+    step_error: 0.0666442488660044
+    loss_error: 8.679146701012943e-08
+job:
+  ranks: 2
+  hosts: 2
+  backend: gloo
+  device: cpu
+links:
+  median_error: 0.12451477959736823
+  comparisons:
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.0257132989999036
+    predicted: 0.021533505461767626
+    size_bytes: 2048
+    error: -0.16255376403283162
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.02544674650005163
+    predicted: 0.023974021847070506
+    size_bytes: 8192
+    error: -0.057874772045146794
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.025635836000105883
+    predicted: 0.03373608738828202
+    size_bytes: 32768
+    error: 0.31597375596187627
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.06472511599997688
+    predicted: 0.0727843495531281
+    size_bytes: 131072
+    error: 0.12451477959736823
+  - name: all_reduce on 2 x 1 ranks
+    unit: s
+    measured: 0.23730791599996337
+    predicted: 0.2289773982125124
+    size_bytes: 524288
+    error: -0.03510425580346954
+  notes: []
+network:
+  topology: star
+  collectives: gloo
+  bandwidth: 20.14Mbit/s
+  latency: 2.59ms
