@@ -13,7 +13,7 @@ from simdist.results.config_diff import flatten_config
 
 _VERSIONS = tuple(f"0.{minor}." for minor in range(8))
 #: By dotted key, the value that keeps the times of those versions, and the current default.
-_DEFAULTS: dict[str, tuple[Any, Any]] = {"overlap.communicators": (None, 2)}
+_DEFAULTS: dict[str, tuple[Any, Any]] = {"overlap.communicators": (None, 2), "compute.fit": (3, 4)}
 
 
 def find_former_timing(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from simdist.compat.compute_settings import LATEST_GPU_FIT
 from simdist.compat.former_timing import find_former_timing
 from simdist.compat.padded_runs import find_former_padding
 from simdist.compat.scenario_comparison import predates_software
@@ -65,7 +66,7 @@ def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], Non
                     notify(f"note: {folder} is from an earlier release, so new runs are also timed by compute.mfu")
                 return override(base, {"compute.software": None})
             stored = read_speed_settings(saved.get("compute", {}))
-            if stored.operator_model and stored.fit < base.compute.fit:
+            if stored.operator_model and stored.fit < min(base.compute.fit, LATEST_GPU_FIT):
                 notify(f"note: {folder} is from an earlier release, so new runs also have compute.fit={stored.fit}")
                 return override(base, {"compute.fit": stored.fit})
     return base

@@ -35,7 +35,7 @@ REVISIONS = {release: revision for revision, release in enumerate(RELEASES, star
 FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5, "d2bd25c4": 5, "11979342": 6}
 #: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
 CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for release in REVISIONS}
-CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 3]}
+CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 4]}
 CORRECTED_DEFAULTS |= {release: {} for release in RELEASES[5:]}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 #: Other tests open these kinds for every release, so CI reports on them for fewer.

@@ -31,7 +31,7 @@ BASE = {
     "network": {"workers_per_host": 2, "host_bandwidth_shared": "1Mbit/s"},
 }
 #: The default software has a new name and the same times; see test_default_has_the_times_of_the_former_default.
-RENAMED_DEFAULTS = {"Scenario.compute": {"software": "unknown", "fit": 3}}
+RENAMED_DEFAULTS = {"Scenario.compute": {"software": "unknown", "fit": 4}}
 DEPRECATED_VALUES = {"host_bandwidth": "3Mbit/s", "bandwidth": "1Gbit/s", "islands": (0, 0, 1, 1)}
 
 

@@ -69,7 +69,7 @@ def test_a_given_mfu_sets_the_time_at_every_value_and_no_memory(software):
 
 def test_a_section_that_release_0_4_stored_keeps_its_constants():
     stored = ComputeSettings().model_dump()
-    assert ComputeSettings.model_validate(stored).fit == 3
+    assert ComputeSettings.model_validate(stored).fit == 4
     del stored["fit"]
     for compute in (ComputeSettings.model_validate(stored), read_speed_settings(stored)):
         assert compute.operator_model.software.attention == 1.54

@@ -251,7 +251,7 @@ def test_most_of_the_transfer_overlaps_with_the_backward_pass(changes, shards):
     ids=str,
 )
 def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
-    share, notes = measure_exposed_share(1, **changes)
+    share, notes = measure_exposed_share(1, **changes, **{"compute.fit": 3})  # updates too short to hide a transfer
     assert share > 0.9
     assert len([note for note in notes if note.startswith("overlap")]) == 1
 

@@ -41,4 +41,6 @@ def build_methods(case: Case) -> dict[str, Scenario]:
     plain = {"overlap.policy": "none", "engine": {"name": "inline"}, "network": {"topology": "star"}}
     base = override(_DEMO["scenario"](1), {**shape, **mesh, **wire, **plain})
     runs = [*((method, 32) for method in _DEMO["BEST"]), *(_DEMO["RUNS"] if case.replicas > 1 else ())]
-    return {f"{bits}-bit {method.split()[0]}": override(base, _DEMO["build_method"](method, bits)) for method, bits in runs}
+    return {
+        f"{bits}-bit {method.split()[0]}": override(base, _DEMO["build_method"](method, bits)) for method, bits in runs
+    }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -65,7 +65,10 @@ def _time_steps(scenario: Scenario, mesh: DeviceMesh) -> dict[str, float]:
 
 
 def _read_own_seconds() -> float:
-    """Return the CPU seconds of the main thread and of the buckets' threads, which have ended, but not of gloo's."""
-    others = {*map(int, os.listdir("/proc/self/task"))} - {os.getpid()}
-    # Linux derives the ID of a thread's CPU clock from that of the thread.
-    return time.process_time() - sum(time.clock_gettime(~thread << 3 | 6) for thread in others)
+    """Return the CPU seconds of the main thread and of the buckets' threads, but not of gloo's."""
+    others = 0.0
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # the thread of a bucket is just ending
+            if "gloo" in (task / "comm").read_text("ascii"):
+                others += time.clock_gettime(~int(task.name) << 3 | 6)  # Linux's ID of that thread's CPU clock
+    return time.process_time() - others

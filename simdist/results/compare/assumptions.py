@@ -147,9 +147,12 @@ def flatten_assumptions(run: Run, conditions: Mapping[str, Any] | None = None) -
     conditions = conditions or run.conditions
     settings = flatten_config(conditions)
     # Only one of these two applies. A recording without operators is timed by its MFU under any software.
-    by_operator = read_speed_settings(conditions["compute"]).operator_model and run.lists_operators
-    for key in ("mfu",) if by_operator else ("software", "attention_kernel", "fit", "uses_mfu"):
+    speed = read_speed_settings(conditions["compute"])
+    by_operator = speed.operator_model and run.lists_operators
+    for key in ("mfu",) if by_operator else ("software", "attention_kernel", "uses_mfu"):
         settings.pop(f"compute.{key}", None)
+    if not (by_operator or speed.sheet.eager):
+        settings.pop("compute.fit", None)
     return {key: value for key, value in settings.items() if key not in _NEUTRAL_KEYS and value not in (None, [])}
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from simdist.compute_types import MatmulDtype
 from simdist.registry import Registry
+from simdist.timing.compute.eager_costs import EagerCosts
 
 #: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
 SAFETY_MARGIN = 1.16
@@ -81,6 +82,7 @@ class DeviceSpec:
         links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
         kernels: the rates by which passes are timed, or None if they run at ``compute.mfu``.
         host_link: bytes per second of a copy between the device's memory and its host's.
+        eager: the cost of unfused operators outside the passes, or None if those are timed as fused kernels.
     """
 
     peaks: Mapping[MatmulDtype, float]
@@ -94,6 +96,7 @@ class DeviceSpec:
     links: float | None
     kernels: KernelRates | None = None
     host_link: float = PCIE
+    eager: EagerCosts | None = None
 
     def matmul_dtype(self, format: MatmulDtype) -> MatmulDtype:
         """Return the dtype in which this device runs matmuls requested in ``format``.
@@ -364,6 +367,7 @@ for _name, _device in {
         SourcedValue(0.0, "nothing to launch on a CPU"),
         SourcedValue(0.0, "nothing was lost in measured steps of DDP over gloo (analysis/fidelity/training)"),
         None,
+        eager=EagerCosts(441e-6, 5.2),
     ),
 }.items():
     devices.register(_name)(_device)

@@ -27,6 +27,7 @@ SOFTWARE_BY_FIT: Mapping[int, Mapping[SoftwareName, Software]] = {
         "megatron": Software(1.17, 0.85, 5.03, 0.71, 80e-6, tuned_attention=True, fuses_loss=True, logit_accesses=1.0),
     },
     3: SOFTWARE,
+    4: SOFTWARE,
 }
 _FIRST_SUSTAINED = {"h100": 0.80, "h200": 0.80, "b200": 0.56, "mi300x": 1.0}
 

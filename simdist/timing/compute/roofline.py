@@ -10,12 +10,14 @@ from typing import TypeAlias
 from simdist.communication.descriptors import ComputeOp, StepOps, WaveOps
 from simdist.errors import InputError, suggest
 from simdist.timing.compute.codec_times import CodecTimes
+from simdist.timing.compute.eager_costs import EagerCosts, is_unfused
 from simdist.timing.compute.operator_model import OperatorModel
 
 #: Purposes of the operations that run once per FSDP unit.
 PASSES = ("forward", "backward")
 #: Profile key for all computation in the optimizer update.
 OPTIMIZER = "optimizer"
+_FUSED = EagerCosts(0.0, 1.0)
 
 #: Measured seconds per step, keyed by (pass, FSDP unit) or ("optimizer", optimizer name). A unit of None stands for all
 #: units that are not listed.
@@ -47,6 +49,7 @@ class ComputeModel:
         pass_scale: factor on the estimated time of the forward and backward passes.
         host_bytes_per_second: the rate of copies between the device and its host.
         is_mean_profile: whether ``profile`` is a mean over steps, whose passes may then differ.
+        eager: the cost of unfused operators outside the passes, if the device has it.
     """
 
     flops_per_second: float
@@ -66,6 +69,7 @@ class ComputeModel:
     pass_scale: float = 1.0
     host_bytes_per_second: float = math.inf
     is_mean_profile: bool = False
+    eager: EagerCosts | None = None
 
     def get_worker_model(self, worker: int) -> ComputeModel:
         """Return the ``ComputeModel`` for ``worker``'s device. The caller must still apply any straggler slowdown."""
@@ -85,8 +89,11 @@ class ComputeModel:
         """
         if op.operators is not None and self.operators is not None:
             return self.pass_scale * self.operators.estimate_seconds(op)
-        is_pass = op.operators is not None or op.purpose in PASSES
-        return self._apply_roofline(op) * (self.pass_scale if is_pass else 1.0)
+        return self._apply_roofline(op) * (self.pass_scale if _is_pass(op) else 1.0)
+
+    def select_eager_costs(self, op: ComputeOp) -> EagerCosts:
+        """Return what an operation costs beyond a fused kernel."""
+        return self.eager if self.eager and not _is_pass(op) and is_unfused(op) else _FUSED
 
     def _apply_roofline(self, op: ComputeOp) -> float:
         measured = None if self.codecs is None else self.codecs.seconds(op)
@@ -94,11 +101,10 @@ class ComputeModel:
             return measured
         if op.work == "host_copy":
             return op.memory_bytes / self.host_bytes_per_second
+        eager = self.select_eager_costs(op)
         arithmetic = op.flops / self.rates.get((op.work, op.format), self.flops_per_second)
-        launches = op.kernels * self.launch_seconds
-        if self.memory_bytes_per_second is None:
-            return max(arithmetic, launches)
-        return max(arithmetic, op.memory_bytes / self.memory_bytes_per_second, launches)
+        memory = eager.traffic_factor * op.memory_bytes / (self.memory_bytes_per_second or math.inf)
+        return eager.call_seconds + max(arithmetic, memory, op.kernels * self.launch_seconds)
 
     def step_seconds(self, step: StepOps) -> dict[tuple[int, int], float]:
         """Return the seconds of each compute operation of a training step on a worker with relative speed 1.
@@ -160,6 +166,10 @@ class ComputeModel:
         if self.stragglers is None:
             return self.slowness
         return tuple(fixed * extra for fixed, extra in zip(self.slowness, self.stragglers(step), strict=True))
+
+
+def _is_pass(op: ComputeOp) -> bool:
+    return op.operators is not None or op.purpose in PASSES
 
 
 def check_units(profile: Profile, units: Iterable[str], source: str) -> None:

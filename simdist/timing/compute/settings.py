@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 from typing_extensions import Self
 
-from simdist.compat.compute_settings import upgrade_compute
+from simdist.compat.compute_settings import pin_early_fit, upgrade_compute
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
 from simdist.named_config import ComponentKind
@@ -30,6 +30,7 @@ from simdist.settings import (
 )
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, DeviceSpec, SourcedValue, describe_pcie_gpu, devices
+from simdist.timing.compute.eager_costs import EagerCosts
 from simdist.timing.compute.earlier_fits import SOFTWARE_BY_FIT, restore_first_rates
 from simdist.timing.compute.operator_model import (
     NEWTON_SCHULZ_FACTOR,
@@ -146,8 +147,8 @@ class ComputeSettings(Settings):
         attention_kernel: the kernel of fused attention: ``flash1`` (FlashAttention-1 and its Triton port), ``flash2``
             (also PyTorch's default), or ``tuned`` for the GPU's architecture (cuDNN, FlashAttention-3). Null selects
             ``tuned`` for ``megatron``, ``flash2`` for ``eager`` and ``fused``, and an average for ``unknown``.
-        fit: the version of the constants of ``software``. Runs that simdist 0.4 and 0.5 stored have 1 and 2, and keep
-            their times.
+        fit: the version of the constants of ``software`` and ``cpu-core``. Stored runs keep their times, with 1 from
+            simdist 0.4, 2 from 0.5, and 3 from 0.6 and 0.7.
         loss_chunks: for the memory of plans, the number of pieces in which the head and its loss run, so that the
             whole logits never exist, as with Liger's kernels.
         fused_optimizer: for the memory of plans, whether an elementwise optimizer works without a temporary copy of its
@@ -186,7 +187,7 @@ class ComputeSettings(Settings):
     device: str = "h100"
     software: SoftwareName | None = "unknown"
     attention_kernel: AttentionKernel | None = None
-    fit: Literal[1, 2, 3] = 3
+    fit: Literal[1, 2, 3, 4] = 4
     loss_chunks: PositiveInt = 1
     fused_optimizer: bool = False
     scale: PositiveFloat | None = None
@@ -221,7 +222,7 @@ class ComputeSettings(Settings):
         if not isinstance(data, Mapping):
             return data
         # Releases without ``software`` stored ``mfu`` in every run, so this also keeps their times.
-        return upgrade_compute(data) or complete_speed_settings(data)
+        return upgrade_compute(data) or complete_speed_settings(pin_early_fit(data))
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy, in which a new ``mfu`` replaces ``software`` as it does in the constructor."""
@@ -336,6 +337,11 @@ class ComputeSettings(Settings):
         software = select_software(self.software, self.sheet.kernels, SOFTWARE_BY_FIT[self.fit], self.attention_kernel)
         model = OperatorModel(self.sheet, software, bandwidth, self.tf32)
         return restore_first_rates(model, self.device) if self.fit == 1 else model
+
+    @property
+    def eager_costs(self) -> EagerCosts | None:
+        """The cost of unfused operators outside the passes, or None if those are timed as fused kernels."""
+        return self.sheet.eager if self.fit >= 4 else None
 
     @property
     def typical_rate(self) -> float:

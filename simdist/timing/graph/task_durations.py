@@ -124,8 +124,10 @@ def _estimate_own_work(step: StepOps, graph: StepGraph, compute: ComputeModel, k
 
 
 def _share_seconds(task: GraphTask, whole: float, compute: ComputeModel) -> float:
-    """Return ``task.share * whole`` seconds, raised to the task's kernel launch time but never above ``whole``."""
+    """Return a task's share of ``whole`` seconds. Its calls and kernel launches do not shrink with that share."""
     if task.share == 1:
         return whole
-    launches = compute.launch_seconds * sum(op.kernels for op in task.ops if isinstance(op, ComputeOp))
-    return max(task.share * whole, min(whole, launches))
+    ops = [op for op in task.ops if isinstance(op, ComputeOp)]
+    calls = sum(compute.select_eager_costs(op).call_seconds for op in ops)
+    launches = compute.launch_seconds * sum(op.kernels for op in ops)
+    return max(task.share * whole + (1 - task.share) * min(whole, calls), min(whole, launches))
