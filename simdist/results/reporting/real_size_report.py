@@ -18,7 +18,13 @@ from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.reporting.html_report import choose_report_folder, claim_report_folder, embed_figures
 from simdist.results.reporting.template_loader import load_template
-from simdist.results.summary_tables.base import Cell, Table, format_short, size_text
+from simdist.results.summary_tables.base import (
+    SIZE_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    format_short,
+)
 from simdist.units import SECONDS_PER_DAY, format_count
 
 FIGURE = "time_vs_bandwidth"
@@ -41,7 +47,7 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
             Cell(sign + format_short(one), None if sign else one) for one in interpolate_seconds(curve, rates).tolist()
         ]
         factor = Cell(multiplier.text, None if sign else multiplier.value)
-        rows.append([label, factor, Cell(band), Cell(size_text(choice.slow_link_bytes), choice.slow_link_bytes), *days])
+        rows.append([label, factor, Cell(band), build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES), *days])
     header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
     title = f"Token multipliers, slow-link bytes per step, and planned days to {comparison.goal}"
     return Table("real_size", title, header, rows)

@@ -38,6 +38,8 @@ class Cell:
         low, high: the bounds of the confidence interval; None if there is none.
         decided: whether a difference is statistically significant; None if the cell is not a difference.
         exported: replaces ``text`` in JSON and CSV, where programs match on a stable string.
+        units: if given, a table writes the text with the one that suits the whole column, and with its decimals.
+        suffix: words after such a value.
     """
 
     text: str
@@ -46,6 +48,8 @@ class Cell:
     high: float | None = None
     decided: bool | None = None
     exported: str = ""
+    units: tuple[tuple[float, str], ...] = ()
+    suffix: str = ""
 
 
 @dataclass(frozen=True)
@@ -71,6 +75,10 @@ class Table:
     origin: str = ""
     target: str = ""
     target_column: int | None = None
+
+    def __post_init__(self) -> None:
+        columns = map(_align_column, zip(*self.rows, strict=True))
+        object.__setattr__(self, "rows", [[*row] for row in zip(*columns, strict=True)])
 
     def mark_origin(self, origin: str) -> Table:
         """Return a copy whose title and CSV state ``origin``, or the table itself if that is empty."""
@@ -123,6 +131,20 @@ class Table:
         return format_latex_table(self.name, self.title, len(self.header), [head], body)
 
 
+def _align_column(cells: Sequence[Cell | str]) -> list[Cell | str]:
+    """Return a column whose quantities have one unit and equal decimals."""
+    quantities = {cell: cell.value or 0.0 for cell in cells if isinstance(cell, Cell) and cell.units}
+    if not quantities:
+        return [*cells]
+    scale, unit, decimals = _choose_format([*quantities.values()], next(iter(quantities)).units)
+    aligned: dict[Cell | str, Cell] = {}
+    for cell, value in quantities.items():
+        mean, low, high = (f"{(x or value) / scale:,.{decimals}f}" for x in (value, cell.low, cell.high))
+        interval = "" if low == high else f" ({low} to {high})"
+        aligned[cell] = replace(cell, text=f"{mean} {unit}{interval}{cell.suffix}")
+    return [aligned.get(cell, cell) for cell in cells]
+
+
 def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dict[str, Any]:
     record: dict[str, Any] = {}
     for title, cell in cells:
@@ -165,6 +187,7 @@ def mean_cell(found: Interval[float]) -> Cell:
 #: (scale, name) of each unit, largest first
 TIME_SCALES = ((3600.0, "h"), (1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
 SIZE_SCALES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
+SECOND_SCALES = ((1.0, "s"),)
 RATIO_SCALES = ((1.0, "×"),)
 #: relative differences below this round to a ratio of 1.00 and are reported as ties
 TIE_TOLERANCE = 0.005
@@ -205,11 +228,23 @@ def format_column(values: Sequence[float], units: Sequence[tuple[float, str]]) -
     >>> format_column([1.016e6, 61640, 0], SIZE_SCALES), format_column([2.63, 1.5, math.inf], TIME_SCALES)
     (['1.016 MB', '0.062 MB', '0.000 MB'], ['2.63 s', '1.50 s', '–'])
     """
+    scale, unit, decimals = _choose_format(values, units)
+    return [f"{value / scale:,.{decimals}f} {unit}" if math.isfinite(value) else "–" for value in values]
+
+
+def _choose_format(values: Sequence[float], units: Sequence[tuple[float, str]]) -> tuple[float, str, int]:
+    """Return the scale and the name of a column's unit, and its number of decimals."""
     sizes = [value for value in values if 0 < value < math.inf]
     scale, unit = next((one for one in units if max(sizes, default=1) >= one[0]), units[-1])
     powers = [math.floor(math.log10(size / scale)) for size in sizes] or [2]
-    decimals = min(9, max(0, 1 - min(powers), min(2 - min(powers), 3 - max(powers))))
-    return [f"{value / scale:,.{decimals}f} {unit}" if math.isfinite(value) else "–" for value in values]
+    return scale, unit, min(9, max(0, 1 - min(powers), min(2 - min(powers), 3 - max(powers))))
+
+
+def build_quantity_cell(value: float | None, units: tuple[tuple[float, str], ...], suffix: str = "") -> Cell:
+    """Return a cell for seconds or bytes, which its table formats together with the rest of the column."""
+    if not isinstance(value, int | float) or not math.isfinite(value):
+        return Cell("–")
+    return Cell(format_column([value], units)[0] + suffix, value, units=units, suffix=suffix)
 
 
 def format_short(value: float) -> str:

@@ -14,7 +14,14 @@ from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.loss_metrics import LossKind, final_loss, loss_curve, read_paid_seconds
 from simdist.results.io.run_reader import Run, StepColumns
-from simdist.results.summary_tables.base import Cell, Table, mean_cell, seconds_text
+from simdist.results.summary_tables.base import (
+    SECOND_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    mean_cell,
+    seconds_text,
+)
 
 
 def build_budget_table(comparison: Comparison) -> Table:
@@ -27,7 +34,9 @@ def build_budget_table(comparison: Comparison) -> Table:
             steps = len(runs[0].steps["step"])
             loss = mean_cell(mean_interval([final_loss(run, kind) for run in runs]))
             ends = [fmean(one[run]["simulated_seconds"][steps - 1] for run in method.runs) for one in networks.values()]
-            rows.append([method.label, Cell(f"{steps:,}", steps), loss, *(Cell(seconds_text(s), s) for s in ends)])
+            rows.append(
+                [method.label, Cell(f"{steps:,}", steps), loss, *(build_quantity_cell(s, SECOND_SCALES) for s in ends)]
+            )
     header = ["method", "steps", f"final {kind} loss", *networks]
     return Table("budgets", f"Final {kind} loss and simulated time of each budget", header, rows)
 

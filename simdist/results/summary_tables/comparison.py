@@ -22,16 +22,16 @@ from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.io.tuning_file import TuningRecord
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
+    SECOND_SCALES,
     SIZE_SCALES,
     TIE_TOLERANCE,
     TIME_SCALES,
     Cell,
     Table,
-    choose_common_unit,
+    build_quantity_cell,
     format_interval,
     geomean_cell,
     mean_cell,
-    seconds_text,
     size_text,
 )
 from simdist.results.summary_tables.privacy import add_epsilon_column
@@ -167,11 +167,6 @@ def method_table(comparison: Comparison) -> Table:
         columns = [accumulate_slow_link_bytes] if comparison.data.uses_slow_links else []
         log_bytes = [*map(comparison.measure_log_bytes, columns)]
         log_bytes.append(comparison.measure_log_bytes(lambda run: read_paid_bytes(run.steps, target.curve)))
-        times = comparison.log_times.values()
-        units = [
-            choose_common_unit([[one[at] for one in by_seed.values()] for by_seed in times], TIME_SCALES)
-            for at in range(len(places))
-        ]
     rows: list[Row] = []
     for method in comparison.shown:
         best = method.settings[0]
@@ -179,12 +174,12 @@ def method_table(comparison: Comparison) -> Table:
         row.append(mean_cell(mean_interval([*best.losses.values()])))
         if curves:
             row.append(mean_cell(mean_interval([final_loss(run, target.kind) for run in method.runs if run.finished])))
-        row += [Cell(size_text(sizes[method.label]), sizes[method.label]) for sizes in comparison.data.traffic.values()]
+        row += [build_quantity_cell(sizes[method.label], SIZE_SCALES) for sizes in comparison.data.traffic.values()]
         sent = method.mean("sent_bytes_per_worker_per_step").mean
-        row.append(Cell(size_text(sent), sent))
+        row.append(build_quantity_cell(sent, SIZE_SCALES))
         if target.exists:
             logs = comparison.log_times[method.label].values()
-            row += [to_target_cell(method, [one[at] for one in logs], unit) for at, unit in enumerate(units)]
+            row += [to_target_cell(method, [one[at] for one in logs], TIME_SCALES) for at in range(len(places))]
             row += [to_target_cell(method, [*one[method.label].values()], SIZE_SCALES) for one in log_bytes]
         rows.append(row)
     return add_epsilon_column(Table("methods", "Methods", header, rows), [method.runs for method in comparison.shown])
@@ -205,7 +200,7 @@ def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[
     """
     reached_count = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
     if reached_count == len(logs):
-        return geomean_cell(mean_interval(logs), units)
+        return replace(geomean_cell(mean_interval(logs), units), units=tuple(units))
     if method.lacks_loss(method.settings[0].kind):
         return Cell("–")
     if reached_count:
@@ -232,16 +227,18 @@ def time_tables(comparison: Comparison) -> list[Table]:
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
     if rates and target.exists:
         logs = {label: np.stack([*seeds.values()], axis=-1) for label, seeds in comparison.network_log_times.items()}
-        units = [choose_common_unit([one[at] for one in logs.values()], TIME_SCALES) for at in range(len(rates))]
         for method in comparison.shown:
-            cells = zip(logs[method.label].tolist(), units, strict=True)
-            reached.append([method.label, *(to_target_cell(method, by_seed, unit) for by_seed, unit in cells)])
+            cells = (to_target_cell(method, by_seed, TIME_SCALES) for by_seed in logs[method.label].tolist())
+            reached.append([method.label, *cells])
         if alone := comparison.one_site:
             interval = mean_interval([log[0] for log in comparison.rank_choices(target)[0][alone.label].values()])
-            reached.append([alone.label, *(geomean_cell(interval, unit) for unit in units)])
+            cell = replace(geomean_cell(interval, TIME_SCALES), units=TIME_SCALES)
+            reached.append([alone.label, *[cell] * len(rates)])
     for method in comparison.shown if rates else ():
         ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.averaged_runs] for table in under]
-        whole.append([method.label, *(Cell(seconds_text(mean), mean) for mean in map(statistics.fmean, ends))])
+        whole.append(
+            [method.label, *(build_quantity_cell(mean, SECOND_SCALES) for mean in map(statistics.fmean, ends))]
+        )
     return [
         Table("times", f"Simulated time to {target.goal}", header, reached, target=target.goal),
         Table("whole_runs", "Simulated time of whole runs", header, whole),
@@ -252,7 +249,7 @@ def step_time_table(comparison: Comparison) -> Table:
     """Return a table of the time per step by method and network; empty unless a launched script is among the runs."""
     times = comparison.data.step_seconds if comparison.has_scripts else {}
     rows: list[Row] = [
-        [method.label, *(Cell(seconds_text(one[method.label]), one[method.label]) for one in times.values())]
+        [method.label, *(build_quantity_cell(one[method.label], SECOND_SCALES) for one in times.values())]
         for method in (comparison.shown if times else ())
     ]
     return Table("step_times", "Simulated time per step", ["method", *times], rows, STEP_NOTE if times else "")

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, lacks_loss, time_to_loss
 from simdist.results.io.run_reader import Run
 from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
-from simdist.results.summary_tables.base import Cell, Table, number_text, seconds_text, size_text
+from simdist.results.summary_tables.base import (
+    SECOND_SCALES,
+    SIZE_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    number_text,
+)
 from simdist.results.summary_tables.privacy import add_epsilon_column
 
 #: step time breakdown; hidden communication is included in the compute time
@@ -40,29 +46,29 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
     computing, *traffic = (run.mean_seconds(name) for name in SPLIT)
     row: list[Cell | str] = [
         run.label,
-        _cell((run.scenario.get("optimizer") or {}).get("lr"), number_text),
-        _cell(summary.get("final_train_loss"), number_text, so_far),
-        _cell(summary.get("final_val_loss"), number_text, so_far),
-        _cell(run.bottleneck_bytes_per_step, size_text),
-        _cell(run.total_bytes_per_step, size_text),
-        _cell(summary.get("sent_bytes_per_worker_per_step"), size_text),
-        _cell(summary.get("sent_bytes_total"), size_text, so_far),
-        _cell(computing, seconds_text, ", excluding compression" if run.compresses_free else ""),
-        *(_cell(value, seconds_text) for value in traffic),
+        _build_number_cell((run.scenario.get("optimizer") or {}).get("lr")),
+        _build_number_cell(summary.get("final_train_loss"), so_far),
+        _build_number_cell(summary.get("final_val_loss"), so_far),
+        build_quantity_cell(run.bottleneck_bytes_per_step, SIZE_SCALES),
+        build_quantity_cell(run.total_bytes_per_step, SIZE_SCALES),
+        build_quantity_cell(summary.get("sent_bytes_per_worker_per_step"), SIZE_SCALES),
+        build_quantity_cell(summary.get("sent_bytes_total"), SIZE_SCALES, so_far),
+        build_quantity_cell(computing, SECOND_SCALES, ", excluding compression" if run.compresses_free else ""),
+        *(build_quantity_cell(value, SECOND_SCALES) for value in traffic),
     ]
     tables = [place.get(run) for place in comparison.data.panel_networks.values()]
-    row += [_cell(one["simulated_seconds"][-1] if one else None, seconds_text, so_far) for one in tables]
+    row += [build_quantity_cell(one["simulated_seconds"][-1] if one else None, SECOND_SCALES, so_far) for one in tables]
     if target.exists:
         never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")
         for one in tables:
             time = time_to_loss(one, target.loss, target.curve) if one else math.nan
-            row.append(never if time is None else _cell(time, seconds_text))
+            row.append(never if time is None else build_quantity_cell(time, SECOND_SCALES))
         sent = bytes_to_loss(run.steps, target.loss, target.curve)
-        row.append(never if sent is None else _cell(sent, size_text))
+        row.append(never if sent is None else build_quantity_cell(sent, SIZE_SCALES))
     return row
 
 
-def _cell(value: object, show: Callable[[float], str], more: str = "") -> Cell:
+def _build_number_cell(value: object, more: str = "") -> Cell:
     if not isinstance(value, int | float) or math.isnan(value):
         return Cell("–")
-    return Cell(show(value) + more, float(value))
+    return Cell(number_text(value) + more, float(value))

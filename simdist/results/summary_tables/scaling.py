@@ -9,7 +9,14 @@ from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.labels import join_labels, rate_label
 from simdist.results.compare.scaling import list_scaling_series
-from simdist.results.summary_tables.base import TIME_SCALES, Cell, Table, mean_cell, size_text
+from simdist.results.summary_tables.base import (
+    SIZE_SCALES,
+    TIME_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    mean_cell,
+)
 from simdist.results.summary_tables.comparison import to_target_cell
 
 _Record = dict[str, Cell | str]
@@ -27,7 +34,7 @@ def build_scaling_table(comparison: Comparison) -> Table:
                 record["final loss"] = mean_cell(mean_interval([*method.settings[0].losses.values()]))
                 for kind, sent in series.traffic.items():
                     size = sent[method.label][workers]
-                    record[f"{kind} bytes"] = Cell(size_text(size), size)
+                    record[f"{kind} bytes"] = build_quantity_cell(size, SIZE_SCALES)
                 for name, rate in series.networks.items():
                     logs = series.measure_log_seconds(method.label, workers, rate)
                     record[name] = to_target_cell(method, logs, TIME_SCALES)

@@ -10,7 +10,16 @@ import re
 import pytest
 
 from simdist.results.compare.confidence_intervals import mean_interval
-from simdist.results.summary_tables.base import TIME_SCALES, Cell, Table, format_interval, geomean_cell, mean_cell
+from simdist.results.summary_tables.base import (
+    SIZE_SCALES,
+    TIME_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    format_interval,
+    geomean_cell,
+    mean_cell,
+)
 
 TABLE = Table(
     "losses",
@@ -54,3 +63,22 @@ def test_markdown_escapes_what_parts_cells() -> None:
 )
 def test_digits_end_where_the_interval_makes_them_meaningless(mean: float, half: float, text: str) -> None:
     assert format_interval(mean, half) == text
+
+
+def test_a_column_has_one_unit_and_equal_decimals():
+    cells = [
+        build_quantity_cell(61640, SIZE_SCALES, " so far"),
+        Cell("", 1.5e6, 1.2e6, 2e6, units=SIZE_SCALES),
+        build_quantity_cell(0, SIZE_SCALES),
+        build_quantity_cell(None, SIZE_SCALES),
+        "never",
+    ]
+    table = Table("sizes", "Sizes", ["size"], [[cell] for cell in cells])
+    assert [text for [text] in table.texts] == [
+        "0.062 MB so far",
+        "1.500 MB (1.200 to 2.000)",
+        "0.000 MB",
+        "–",
+        "never",
+    ]
+    assert table.records()[0]["size"] == 61640
