@@ -7,6 +7,7 @@ other methods.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from typing import Any, TypeVar
 
 from simdist.errors import InputError, suggest
 from simdist.results.compare.labels import display_name, format_codec, format_setting
+from simdist.results.compare.stored_latency import describe_stored_latency
 from simdist.results.config_diff import canonical_json, flatten_config, is_within
 from simdist.results.launched_scripts import find_distinct_arguments, format_script, format_words
 
@@ -306,7 +308,15 @@ def _format_part(key: str, choice: FlatSettings) -> str:
             return f"{value} worker{'' if value == 1 else 's'}"
         if key in _VERBATIM:
             return _VERBATIM[key].format(format_words(value if isinstance(value, list) else [str(value)]))
+    if key == "network.latency" and (latency := _describe_latency(choice)) not in ("", f"{value} one way"):
+        return f"latency {latency}"
     return format_setting(key, value)
+
+
+def _describe_latency(choice: FlatSettings) -> str:
+    network = {key.removeprefix("network."): x for key, x in choice.items() if key.rpartition(".")[0] == "network"}
+    workers = math.prod(choice.get(f"mesh.{axis}", 1) for axis in ("replicas", "stages", "shards", "tensor"))
+    return describe_stored_latency(network, workers)
 
 
 def _section(key: str) -> str:

@@ -117,3 +117,17 @@ def test_commands_of_a_report_hold_for_any_folder(write_run, tmp_path: Path) -> 
 def test_label_replaces_the_optimizer_name() -> None:
     scenarios = [{"label": "Mine", "optimizer": {"name": "dion", "rank": rank}} for rank in (4, 8)]
     assert named(*scenarios) == ["Mine, rank 4", "Mine, rank 8"]
+
+
+@pytest.mark.parametrize(
+    ("topology", "expected"),
+    [
+        ("star", "2ms one way (network.latency=1ms)"),
+        ("ring", "3ms one way (network.latency=1ms)"),
+        ("full-mesh", "1ms"),
+    ],
+)
+def test_a_label_gives_the_latency_of_the_whole_route(topology, expected):
+    mesh = {"replicas": 2, "shards": 3}
+    scenarios = [{"label": "A", "mesh": mesh, "network": {"topology": topology, "latency": x}} for x in ("1ms", "5ms")]
+    assert identify_runs(scenarios)[0].method == f"A, latency {expected}"
