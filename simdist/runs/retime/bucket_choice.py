@@ -1,7 +1,7 @@
-"""The offer of one bucket to runs that a report shows at another latency than their own.
+"""The offer of one bucket to runs that a report shows at another latency than their own, or on CPU cores.
 
 Buckets start in turn, so a method with two exchanges waits for the latency once more per bucket. The number that suits
-a short link would handicap it on a long one.
+a short link would handicap it on a long one. On a CPU, each bucket also repeats the calls of the update.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from simdist.results.compare.labels import join_labels
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.io.run_reader import Run
 from simdist.runs.retime.run_simulator import BUCKETS_KEY, RunSimulator
+from simdist.timing.compute.uncertainty import read_speed_settings
 
 
 def may_change_buckets(runs: Sequence[Run], given: Collection[str]) -> bool:
@@ -28,7 +29,8 @@ def may_change_buckets(runs: Sequence[Run], given: Collection[str]) -> bool:
 def offer_one_bucket(runs: Sequence[Run], simulator: RunSimulator, given: Collection[str]) -> tuple[list[Run], str]:
     """Return the runs with the better times at each bandwidth, and a sentence that says so; empty if none gains."""
     is_moved = any("network.latency" in {*run.changes, *run.summary.get("overridden", ())} for run in runs)
-    if not (is_moved and may_change_buckets(runs, given)):
+    repeats_calls = any(read_speed_settings(run.conditions["compute"]).eager_costs for run in runs)
+    if not ((is_moved or repeats_calls) and may_change_buckets(runs, given)):
         return [*runs], ""
     try:
         improved = {run: own for run in runs if (own := _improve(run, simulator.offer_one_bucket()))}
@@ -36,7 +38,7 @@ def offer_one_bucket(runs: Sequence[Run], simulator: RunSimulator, given: Collec
         return [*runs], ""
     who = join_labels(dict.fromkeys(run.scenario.get("label") or run.label for run in improved), limit=3)
     sentence = (
-        f"At this latency, each method gets the better of its own {BUCKETS_KEY} and one, which speeds up {who}; "
+        f"Each method gets the better of its own {BUCKETS_KEY} and one, which speeds up {who}; "
         f"--retime {BUCKETS_KEY}=N prevents that."
     )
     return [improved.get(run, run) for run in runs], sentence if improved else ""

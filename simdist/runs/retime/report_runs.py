@@ -101,5 +101,5 @@ def _copy_run(run: Run, copy: Path, sites: SiteOptions, fixed: Mapping[str, Any]
         scenario = {**run.saved, **read_yaml(retimed / "network.yaml")}
     (copy / "scenario.yaml").write_text(dump_yaml(scenario), encoding="utf-8")
     write_json(copy / "environment.json", {**run.environment, "scenario_sha256": hash_scenario(scenario)})
-    write_json(copy / "summary.json", {**run.summary, **result.rows[0][1]})
+    write_json(copy / "summary.json", {**run.summary, "overridden": [*fixed], **result.rows[0][1]})
     return result.notes
