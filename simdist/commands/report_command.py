@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -64,6 +66,7 @@ def report_command(
     figure_width: str | None = None,
     figures: str | None = None,
     retime: Mapping[str, list[Any]] = {},
+    originals: Sequence[Path] = (),
 ) -> dict[str, Any]:
     """Write the report, print its summary, and return the data of all its tables.
 
@@ -82,6 +85,7 @@ def report_command(
         figure_width: the printed width of the figures, such as ``column`` or ``84mm``.
         figures: comma-separated names of the only figures to write, in place of the report and its tables.
         retime: the timing keys and values at which the user has just had the runs retimed.
+        originals: the user's folders, if ``paths`` are retimed copies of them.
 
     Raises:
         InputError: if a path has no runs, a table or figure is unknown, or the output cannot be written safely.
@@ -119,7 +123,8 @@ def report_command(
         if is_brief:
             _print_scaling_summary(comparison)
         else:
-            _print_summary(comparison, verbose)
+            source = shlex.join(map(shown, originals or paths))
+            _print_summary(replace(comparison, source=source, shared=comparison.data), verbose)
         if verbose or changes:  # --set affects only the table of required bandwidths
             names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
@@ -217,7 +222,9 @@ def _print_scaling_summary(comparison: Comparison) -> None:
 
 
 def _print_conclusion(lines: Sequence[str]) -> None:
-    print(*(wrap(line, "    " * line.startswith(" ")) for line in lines), sep="\n")
+    for line in lines:
+        is_command = line.lstrip().startswith("simdist ")  # a line break would keep it from being pasted
+        print(line if is_command else wrap(line, "    " * line.startswith(" ")))
 
 
 def _print_experiment(comparison: Comparison, verbose: bool = False) -> None:

@@ -301,6 +301,7 @@ def report(
             figure_width=figure_width,
             figures=figure,
             retime=networks,
+            originals=sources,
         )
 
 

@@ -31,6 +31,7 @@ from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.reporting.scaling_conclusion import state_scaling_conclusions
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
+    SECOND_SCALES,
     SIZE_SCALES,
     TIE_TOLERANCE,
     TIME_SCALES,
@@ -90,7 +91,7 @@ def describe_scale(comparison: Comparison) -> list[str]:
     text = f"Bandwidths scale with {model}, the device and the batch."
     if comparison.lacks_losses or any(run.launched or run.imported for run in runs):
         return [text]
-    return [f"{text} For real size, run: simdist report RUNS --model llama3-8b --link 1Gbit/s,30ms"]
+    return [f"{text} For real size, run:\n  simdist report {comparison.source} --model llama3-8b --link 1Gbit/s,30ms"]
 
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
@@ -107,7 +108,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         rate = "download rate" if comparison.fixed_upload else "bandwidth"
-        statements = [*alignment, *statements, f"Fastest to {comparison.target.goal}, by {rate} of {link}:"]
+        statements.append(f"Fastest to {comparison.target.goal}, by {rate} of {link}:")
     else:
         statements += _rank_on_one_network(comparison)
         statements += [f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.", *alignment]
@@ -119,7 +120,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     for fastest, name, _ in rows:
         if (margin := comparison.measure_margin(fastest)) and margin.challenger:
             details.append(f"From {fastest.span}, {name} is {margin.describe()}.")
-    return Conclusion(statements, rows, [*scale, *notes[:_MAX_CAVEATS]], details)
+    return Conclusion(statements, rows, [*scale, *(alignment if ranges else ()), *notes[:_MAX_CAVEATS]], details)
 
 
 def state_conclusion(comparison: Comparison, with_details: bool = True) -> str:
@@ -130,7 +131,8 @@ def state_conclusion(comparison: Comparison, with_details: bool = True) -> str:
     if comparison.rungs:
         lines = [describe_order(comparison)]
         for rung, own in comparison.rungs.items():
-            lines += [f"At {rung.label}:", textwrap.indent(state_conclusion(own, with_details), "  ")]
+            text = state_conclusion(replace(own, source=comparison.source, shared=own.data), with_details)
+            lines += [f"At {rung.label}:", textwrap.indent(text, "  ")]
         return "\n".join(lines)
     statements, ranges, caveats, details = build_conclusion(comparison)
     rows = [("range", "fastest", "lead"), *((fastest.span, name, lead) for fastest, name, lead in ranges)]
@@ -277,7 +279,7 @@ def build_headline_table(comparison: Comparison) -> Table:
     for at, place in enumerate(comparison.data.panel_networks):
         name = "time" if place == OWN_NETWORK else place
         if comparison.lacks_losses:
-            columns[name] = _build_cells([*comparison.data.step_seconds[place].values()], [(1.0, "s")])
+            columns[name] = _build_cells([*comparison.data.step_seconds[place].values()], SECOND_SCALES)
         elif is_timed:
             columns[name] = _build_time_cells(comparison, at, place)
     header = [*columns]

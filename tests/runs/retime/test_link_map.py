@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 
 import simdist
+from simdist.commands import report_command
 from simdist.commands.report_command import _print_summary
 from simdist.results.compare.link_surface import ACCURACY
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.figures.link_map import draw_best_by_link
 from simdist.results.reporting import html_report
 from simdist.results.reporting.headline import build_conclusion
-from simdist.runs.retime import link_map
+from simdist.runs.retime import bucket_choice, link_map
 from simdist.runs.retime.link_map import add_link_map
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
@@ -90,6 +91,29 @@ def test_a_requested_latency_does_so_unless_the_buckets_are_given(runs, folder, 
     assert ("buckets" in shown.alignment) == (not fixed)
     for label, curve in shown.time_curves.items():
         assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03, [8] if fixed else [8, 1]), rel=2e-3)
+
+
+def test_the_latency_of_a_network_file_does_so_too(runs, folder, tmp_path, monkeypatch):
+    monkeypatch.setattr(bucket_choice, "read_speed_settings", lambda stored: simdist.ComputeSettings())  # as on GPUs
+    copies = prepare_report_runs([folder], tmp_path, SiteOptions(), {"network.latency": "15ms"}, {}, print, copies=True)
+    curve = build_comparison(copies, TARGET).time_curves["Orth-Dion"]
+    assert curve[1e8] == pytest.approx(retime(runs["Orth-Dion"], 1e8, 0.03, [1]), rel=2e-3)
+
+
+def test_cpu_cores_do_so_at_their_own_latency(runs, comparison):
+    expected = retime(runs["Orth-Dion"], 1e10, 4e-4, [1])
+    assert expected < 0.9 * retime(runs["Orth-Dion"], 1e10, 4e-4, [8])
+    assert comparison.time_curves["Orth-Dion"][1e10] == pytest.approx(expected, rel=2e-3)
+
+
+def test_the_command_for_real_size_names_the_users_folder(tmp_path, monkeypatch, capsys):
+    for name in ("sgd", "adamw"):
+        settings = {"workload": {"name": "teacher"}, "mesh": {"replicas": 2}, "optimizer": {"name": name, "lr": 0.01}}
+        simdist.run(simdist.Scenario(steps=2, **settings), tmp_path / name, progress=False)
+    monkeypatch.setattr(report_command, "write_report", lambda *args: tmp_path)
+    original = Path("my runs", "long" * 20)
+    report_command.report_command([tmp_path], None, target=1e3, originals=[original])
+    assert f"  simdist report '{original}' --model llama3-8b --link 1Gbit/s,30ms\n" in capsys.readouterr().out
 
 
 def test_the_summary_is_short_and_its_first_caveat_is_the_scale(comparison, capsys):
