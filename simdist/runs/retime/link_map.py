@@ -133,14 +133,16 @@ class _LinkMapper:
     def _map_method(self, method: Method) -> MethodTimes:
         stored = {run: run.steps for run in method.runs}
         losses = self._losses[np.isfinite(self._time_targets(stored, self._losses)).all(axis=1)]
-        variants = [self._fit(method, losses, {})]
-        if self._offers_one_bucket and self._simulator.has_buckets(method.runs[0]):
-            variants.append(self._fit(method, losses, {BUCKETS_KEY: 1}))
+        has_choice = self._offers_one_bucket and self._simulator.has_buckets(method.runs[0])
+        single = self._fit(method, losses, {BUCKETS_KEY: 1}) if has_choice else []
+        variants = [self._fit(method, losses, {}, single), *([single] if has_choice else [])]
         indices = count(2)
         targets = {float(loss): [*islice(indices, len(method.runs))] for loss in losses}
         return MethodTimes(variants, targets, [*islice(indices, len(self._time_curve(method, stored)))])
 
-    def _fit(self, method: Method, losses: Column, changes: Mapping[str, Any]) -> list[Patch]:
+    def _fit(
+        self, method: Method, losses: Column, changes: Mapping[str, Any], rival: Sequence[Patch] = ()
+    ) -> list[Patch]:
         simulate = cache(partial(self._simulate, method, losses, changes))
         settings = override(self._simulator.read_settings(method.runs[0]), {"network.latency": 0.0})
         # Times can jump where the default TCP window starts to apply.
@@ -154,7 +156,7 @@ class _LinkMapper:
                 spans = [(0.0, sides[0]), (sides[1], self._latencies[1])]
         work = self._simulator.count_work(method.runs)
         limit = min(_MAX_SIMULATIONS, _MIN_SIMULATIONS + max(0, self._spare_work) // work)
-        patches = [patch for span in spans for patch in fit_patches(simulate, self._rates, span, limit)]
+        patches = [patch for span in spans for patch in fit_patches(simulate, self._rates, span, limit, rival)]
         self._spare_work -= work * max(0, simulate.cache_info().misses - _MIN_SIMULATIONS)
         return patches
 
