@@ -191,12 +191,14 @@ class Registry(Generic[T]):
 
     Names are listed in registration order, followed by those in :mod:`simdist.contrib`. ``usage`` says what an entry is
     and which setting takes it; it is shown as a hint if a user looks up the entry's name in another registry.
+    ``hints`` names the module of such a registry, which a failed lookup in this one imports.
     """
 
-    def __init__(self, kind: str, usage: str = "") -> None:
+    def __init__(self, kind: str, usage: str = "", hints: str = "") -> None:
         if usage:
             _usages[self] = usage
         self.kind = kind
+        self._hints = hints
         self._entries: dict[str, T] = {}
         self._contributed = METHODS.get(kind, {})
         self._declared: dict[str, str] = {}
@@ -249,6 +251,8 @@ class Registry(Generic[T]):
             return self._import(path)
         names = [*self.names(), *(other for kind, other, _ in list_entry_points() if kind == self.kind)]
         known = f"one of {', '.join(names)}" if names else "module:Name or path/to/file.py:Name"
+        if self._hints:
+            importlib.import_module(self._hints)
         usages = (f" {name!r} is {usage}." for other, usage in _usages.items() if name in other.names())
         raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{next(usages, suggest(name, names))}")
 

@@ -446,4 +446,4 @@ class Workload(Settings, ABC):
         """
 
 
-workloads: Registry[type[Workload]] = Registry("workload")
+workloads: Registry[type[Workload]] = Registry("workload", hints="simdist.workloads.presets")
