@@ -19,7 +19,8 @@ def test_errors_and_crossovers_of_hyperbolas(tmp_path):
             factor = 0.1 if (case.layout, method) == ("FSDP, 4 ranks", "Muon") else 0.95
             methods[method] = {
                 "profile": {"forward": fixed / 4, "backward": fixed / 4},
-                "measured": {"step_seconds": seconds},
+                "measured": {"step_seconds": seconds, "seconds": [9, *[seconds] * 5]},
+                "window": {"warmup": 1},
                 "predicted": {"step_seconds": factor * seconds, "step_bytes": megabits * 1e6 / 16},
                 "loss_error": 0,
             }
@@ -29,3 +30,4 @@ def test_errors_and_crossovers_of_hyperbolas(tmp_path):
     assert "3 of 3 layouts, and 4 of 6 crossovers" in text
     assert "| FSDP, 4 ranks | 24 | 5.0%, -90% | 50.0%, -50% |" in text
     assert "| FSDP, 4 ranks, 3 ms: Muon and Orth-Dion | 70 | none | 70 |" in text
+    assert "only 6 of 6 crossovers. Of 72 pairs" in " ".join(text.split())

@@ -6,6 +6,7 @@ import math
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from statistics import median
 
 import pandas as pd
 
@@ -27,6 +28,8 @@ def read_steps(folder: Path, cases: Sequence[Case] = CASES) -> pd.DataFrame:
             transfer = 8 * entry["predicted"]["step_bytes"] / parse_rate(result["network"]["bandwidth"])
             seconds = {"measured": entry["measured"]["step_seconds"], "simdist": entry["predicted"]["step_seconds"]}
             seconds |= {"formula": compute + transfer, "compute": compute}
+            timed = entry["measured"]["seconds"][entry["window"]["warmup"] :]
+            seconds |= {"early": median(timed[:-2]), "late": median(timed[-2:])}
             rows.append({**case._asdict(), "method": method, **seconds, "loss_error": entry["loss_error"]})
     return pd.DataFrame(rows)
 
@@ -72,14 +75,16 @@ def render_results(steps: pd.DataFrame) -> str:
 
 
 def describe_orders(steps: pd.DataFrame) -> str:
-    """Say how often each predictor picks the faster of two methods on a link, and what a wrong pick costs at most."""
+    """Say how well the measured crossovers repeat, and how often each predictor picks the slower of two methods."""
     pairs = steps.merge(steps, on=[*Case._fields]).query("measured_x > measured_y")
     costs = pairs.measured_x / pairs.measured_y - 1
     own, formula = (costs[pairs[f"{name}_x"] <= pairs[f"{name}_y"]] for name in PREDICTORS)
+    repeated = _count_close(compare_crossovers(steps.assign(measured=steps.early, simdist=steps.late)), "simdist")
     return (
-        f"A count that was added afterwards shows what the misses cost. Of {len(pairs)} pairs of methods on one link, "
-        f"simdist picks the slower in {len(own)}, whose step is at most {max(own, default=0):.0%} longer. The formula "
-        f"does so in {len(formula)}, with up to {max(formula, default=0):.0%}."
+        "Two counts were added afterwards. The curves cross at such flat angles that the jobs' first three and last "
+        f"two steps agree on only {repeated} crossovers. Of {len(pairs)} pairs of methods on one link, simdist picks "
+        f"the slower in {len(own)}, whose step is at most {max(own, default=0):.0%} longer. The formula does so in "
+        f"{len(formula)}, with up to {max(formula, default=0):.0%}."
     )
 
 
