@@ -113,6 +113,7 @@ def _list_notes(entry: Mapping[str, Any]) -> Iterator[str]:
         yield f"the measured step varies from {spread}; use an idle machine or more --periods"
     if entry["ranks_per_core"] > 1:
         yield f"the profile includes that {entry['ranks_per_core']:.3g} ranks share a core; --profile-only does not"
+        yield "on shared cores, short steps can take twice their prediction; a mesh with a core per rank is a fair test"
     if entry["overrides"]:
         overrides = " and ".join(f"{key}={value}" for key, value in entry["overrides"].items())
         yield f"the prediction uses {overrides}, to send when the job does"
