@@ -204,7 +204,9 @@ def test_an_actor_frees_its_initial_values_unless_a_users_schedule_may_read_them
     monkeypatch.setattr(builders, "_job_in_actor", lambda *args: (scenario, builders.build_job(scenario, task)))
     builders._program_in_actor(None, 1, False)
     expected = task.initial()
-    task.differentiate(expected, {}, MicroBatch(task.batch(0, 1), RngKey(0, 1)), lambda loss: loss)
+    paging = task.page_params(expected.get, lambda name, grad: None, torch.float32, torch.device("cpu"))
+    with paging if streams else nullcontext((None, expected)) as (_pager, params):
+        task.differentiate(params, {}, MicroBatch(task.batch(0, 1), RngKey(0, 1)), lambda loss: loss)
     assert (len(mapped_tensors._storages) > len(others)) == is_needed
     with nullcontext() if is_needed else pytest.raises(RunError):
         torch.testing.assert_close(task.initial(), expected, rtol=0, atol=0)

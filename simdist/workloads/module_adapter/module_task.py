@@ -277,7 +277,8 @@ class ModuleTask(Task):
         """Keep only the shapes of the initial parameters, or move large ones that may still be needed to files."""
         # The passes that measure the costs of other batch shapes also need them.
         if not (self.keeps_initial or self.scale_costs):
-            self._initial = {name: make_placeholder(x.shape, x.dtype, x.device) for name, x in self._initial.items()}
+            # In place, because the pager of the current pass has this dictionary.
+            self._initial |= {name: make_placeholder(x.shape, x.dtype, x.device) for name, x in self._initial.items()}
             gc.collect()  # the pagers of the trial passes refer to them, and to themselves
         elif sum(x.nbytes for x in self._initial.values()) >= MIN_OFFLOADED_BYTES:
             self._initial = {name: map_to_file(x) for name, x in self._initial.items()}
