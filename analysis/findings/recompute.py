@@ -50,8 +50,8 @@ LOW_RANK, PAPER_EF = "Orth-Dion (momentum)", "Orth-Dion (paper EF)"
 CONTESTANTS = ["AdamW", "Muon", "Dion", PAPER_EF, LOW_RANK]
 #: simulated bandwidths that get a table column
 SHOWN = [mbit * 10**6 for mbit in (10, 30, 100, 300, 1000, 10000)]
-#: bandwidths of the slow link at which Muon is given the time that low rank takes
-EQUAL_AT = [10_000_000, 300_000_000]
+#: by bandwidth of the slow link, Muon's steps in the time that low rank takes under ``compute.fit=3``
+EQUAL_STEPS = {10_000_000: 94, 300_000_000: 132}
 
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
@@ -164,15 +164,19 @@ def differences(study: str) -> str:
 
 def equal_time() -> str:
     """Tabulate Muon's final loss within the simulated time of the low-rank main job."""
-    steps, seconds = read("equal_time", "losses").groupby("method").step.max(), step_seconds("large", "seconds")
-    rows, whole = [], read("large", "losses").step.max()
-    for bandwidth in EQUAL_AT:
-        muon, time = f"Muon at {rate(bandwidth)}", f"{whole * seconds[bandwidth][LOW_RANK]:.3g} s"
-        curves = read("large", "losses").query("method == 'Muon'").groupby("seed")
-        cut = pd.Series([np.interp(steps[muon], run.step, run.val_loss) for _, run in curves])
-        ends = [final("equal_time")[muon], cut, final("large")[LOW_RANK], final("large")["Dion"]]
-        rows.append([rate(bandwidth), time, steps[muon], *map(mean, ends)])
-    return table(["slow link", "simulated time", "Muon's steps", "Muon", "Muon, truncated", LOW_RANK, "Dion"], rows)
+    seconds = step_seconds("large", "seconds")
+    whole = read("large", "losses").step.max()
+    curves = read("large", "losses").query("method == 'Muon'").groupby("seed")
+    rows = []
+    for bandwidth, trained in EQUAL_STEPS.items():
+        time = whole * seconds[bandwidth][LOW_RANK]
+        steps = int(time / seconds[bandwidth]["Muon"])
+        cut = pd.Series([np.interp(steps, run.step, run.val_loss) for _, run in curves])
+        retuned = f"{mean(final('equal_time')[f'Muon at {rate(bandwidth)}'])} in {trained} steps"
+        ends = [cut, final("large")[LOW_RANK], final("large")["Dion"]]
+        rows.append([rate(bandwidth), f"{time:.3g} s", steps, retuned, *map(mean, ends)])
+    titles = ["slow link", "simulated time", "Muon's steps", "Muon, retuned", "Muon, truncated", LOW_RANK, "Dion"]
+    return table(titles, rows)
 
 
 # --- times to a loss ---------------------------------------------------------------------------------------------

@@ -37,8 +37,13 @@ def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
 
 
 def time_large(folder: Path) -> None:
-    """Time the main job."""
-    scenarios = apply_schedule(studies.large())
+    """Time the main job as it was trained, and with overlap."""
+    study = studies.large()
+    plain = {label: override(study.base, changes) for label, changes in study.methods.items()}
+    stored = pd.read_csv(folder / "seconds.csv")
+    step_seconds = stored.merge(measure_methods(plain, studies.BANDWIDTHS), "left").step_seconds
+    _write(stored.assign(seconds=stored.step * step_seconds), folder / "seconds.csv")
+    scenarios = apply_schedule(study)
     times = measure_methods(scenarios, studies.BANDWIDTHS)
     _write(
         times.assign(step=1, seconds=times.step_seconds)[["method", "bandwidth", "step", "seconds"]],

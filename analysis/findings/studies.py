@@ -21,7 +21,7 @@ import pandas as pd
 
 import simdist
 from analysis.findings.collect import collect
-from analysis.findings.recompute import CONTESTANTS, EQUAL_AT, LOW_RANK, PAPER_EF, rate, step_seconds
+from analysis.findings.recompute import CONTESTANTS, EQUAL_STEPS, LOW_RANK, PAPER_EF, rate
 from scenarios import bandwidth_vs_convergence, optimizers_study
 from scenarios.optimizers_study import CODE, RATIOS, around
 from simdist import Scenario, StudySettings, TuningSettings
@@ -112,9 +112,9 @@ def equal_time() -> StudySettings:
 
 
 def _in_equal_time() -> Methods:
-    base, seconds, methods = _main_job(), step_seconds("large", "seconds"), {}
-    for bandwidth in EQUAL_AT:
-        steps = int(base.steps * seconds[bandwidth][LOW_RANK] / seconds[bandwidth]["Muon"])
+    base = _main_job()
+    methods = {}
+    for bandwidth, steps in EQUAL_STEPS.items():
         fewer = {"steps": steps, "lr_schedule.warmup": steps * base.lr_schedule.warmup // base.steps}
         methods[f"Muon at {rate(bandwidth)}"] = {**chosen("alone")["Muon"], **fewer, "checkpoint.every": steps}
     return methods

@@ -15,7 +15,7 @@ def sweep() -> Sweep:
     muloco = demo.build_method("MuLoCo", 2)
     streaming = {"name": "streaming_diloco", "every": 5, "outer": muloco["schedule"]["outer"]}
     challengers = {
-        "4-bit Muon": demo.build_method("Muon", 4),
+        **{f"{bits}-bit Muon": demo.build_method("Muon", bits) for bits in (4, 16)},
         "1-bit MuLoCo": demo.build_method("MuLoCo", 1),
         **{f"2-bit MuLoCo, every {every}": muloco | {"schedule.every": every} for every in (10, 20)},
         "2-bit Streaming DiLoCo with Muon": muloco | {"schedule": streaming},

@@ -22,6 +22,7 @@ import simdist
 from analysis.findings.fsdp.train import measure_losses
 from analysis.findings.ladder.train import read_rows, tune_method
 from analysis.findings.scaling import design
+from analysis.findings.step_times import list_bucket_choices
 from simdist import Scenario
 from simdist.scenario.overrides import override
 from simdist.studies.rungs import expand_rungs
@@ -46,9 +47,10 @@ def measure_steps(scenario: Scenario, out: Path) -> list[dict[str, Any]]:
     rows = []
     bandwidths = [f"{rate}Mbit/s" for rate in design.BANDWIDTHS]
     for in_turn, latency in product((False, True), design.LATENCIES):
-        retimed = run.retime({"overlap.in_turn": in_turn}, latency=latency, bandwidth=bandwidths)
-        for rate, timed in zip(design.BANDWIDTHS, retimed, strict=True):
-            seconds = timed.steps.simulated_seconds.diff()[cycle:].mean()
+        choices = ({"overlap.in_turn": in_turn, **buckets} for buckets in list_bucket_choices(scenario))
+        retimed = (run.retime(changes, latency=latency, bandwidth=bandwidths) for changes in choices)
+        for rate, *timed in zip(design.BANDWIDTHS, *retimed, strict=True):
+            seconds = min(one.steps.simulated_seconds.diff()[cycle:].mean() for one in timed)
             timing = {"in_turn": in_turn, "latency": latency, "mbit": rate}
             rows.append({"bytes": sent, "slow_bytes": slow, **timing, "seconds": seconds})
     return rows

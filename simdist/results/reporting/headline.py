@@ -91,7 +91,7 @@ def describe_scale(comparison: Comparison) -> list[str]:
     text = f"Bandwidths scale with {model}, the device and the batch."
     if comparison.lacks_losses or any(run.launched or run.imported for run in runs):
         return [text]
-    return [f"{text} For real size, run:\n  simdist report {comparison.source} --model llama3-8b --link 1Gbit/s,30ms"]
+    return [f"{text} At real size:\n  simdist report {comparison.source} --model llama3-8b --link 1Gbit/s,30ms"]
 
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
