@@ -36,7 +36,7 @@ def main() -> None:
 
     def compute_residuals(logs: np.ndarray) -> np.ndarray:
         residuals = np.log(slowness * estimate_updates(EagerCosts(*np.exp(logs))) / measured)[is_fitted]
-        return residuals[~np.isnan(residuals)]
+        return np.extract(~np.isnan(residuals), residuals)
 
     call, factor = np.exp(least_squares(compute_residuals, np.log([1e-4, 1.0])).x)
     print(f"The passes take {slowness:.2f} times their estimate. Fitted: {1e6 * call:.0f} us per call, {factor:.1f}x.")
