@@ -165,11 +165,11 @@ def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dic
 def format_interval(mean: float, half: float) -> str:
     """Format ``mean ± half``, rounding both to two significant digits of ``half``.
 
-    >>> format_interval(1.96812, 0.0123), format_interval(1.96812, float("nan"))
-    ('1.968 ± 0.012', '1.968')
+    >>> format_interval(1.96812, 0.0123), format_interval(1.96, float("nan"))
+    ('1.968 ± 0.012', '1.960')
     """
     if not math.isfinite(half) or half <= 0:
-        return f"{mean:.4g}"
+        return f"{mean:#.4g}".rstrip(".")  # trailing zeros keep a column's digits equal
     digits = min(9, max(0, 1 - math.floor(math.log10(half))))
     return f"{mean:.{digits}f} ± {half:.{digits}f}"
 
