@@ -193,7 +193,8 @@ class StackAxis:
     def _get_rank(self, x: Tensor) -> int | None:
         """Return the group rank of the worker that holds ``x``, or None if workers are stacked."""
         # Shapes are equal on all ranks, and a dry run shares a call between workers only if it reads no rank.
-        return 0 if x.is_meta else self.axis.index
+        # For whole matrices, the axis has size 1 but keeps the shard's index.
+        return 0 if x.is_meta or self.axis.size == 1 else self.axis.index
 
     def _locate_holders(self) -> tuple[int, range]:
         """Return the dim and the ranks of the stacked workers in an owned tensor. There is always at least one."""

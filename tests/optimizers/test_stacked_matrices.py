@@ -30,6 +30,7 @@ RULES: dict[str, dict[str, Any]] = {
     "orth_dion": {"rank": 2},
     "orth_dion polar": {"rank": 2, "right_factor": "polar"},
     "orth_dion all to all": {"rank": 2, "orthonormalization": "all_to_all"},
+    "orth_dion svd all to all": {"rank": 2, "right_factor": "exact_svd", "orthonormalization": "all_to_all"},
     # by default each shard chooses among its own rows
     "dion2": {"select_dim": "rows", "scope": "global"},
     "dion3": {"scope": "global"},
@@ -102,6 +103,10 @@ def test_stacked_matrices_train_like_separate_parameters(rule: str, mesh: tuple[
     close(found, as_stacked(expected))
     start = build_task(scenario(rule, (1, 1))).initial()
     assert all((found[name] - x).abs().max() > 1e-3 for name, x in start.items())
+
+
+def test_every_shard_owns_its_whole_matrices() -> None:
+    close(trained("orth_dion all to all", (1, 4))[1], trained("orth_dion", (1, 4))[1])
 
 
 @pytest.mark.sample(2)
