@@ -1,4 +1,4 @@
-"""Compare the whole demo with that of release 0.6.0."""
+"""Compare the whole demo with that of release 0.7.0."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ METRICS = (
     Metric("Whole command", itemgetter("seconds")),
     Metric("Training", itemgetter("training_seconds")),
     Metric("Retiming and report", itemgetter("report_seconds")),
+    Metric("CPU time of `report` alone", itemgetter("report_cpu_seconds")),
 )
 TINY = ("--engine=stacked", "--set=steps=20", "--set=workload.width=16", "--set=workload.depth=1")
 
@@ -23,9 +24,9 @@ def case(size: Size) -> Case:
     )
     return Case(
         name="demo",
-        says="The demo on two cores, against release 0.6.0",
+        says="The demo on two cores, against release 0.7.0",
         sides=tuple(sides),
-        questions=(Question("`simdist demo`", "this tree", "0.6.0", METRICS),),
+        questions=(Question("`simdist demo`", "this tree", "0.7.0", METRICS),),
         rounds=size.rounds,
         missing=MISSING,
         limit_seconds=1200,

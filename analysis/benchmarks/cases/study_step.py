@@ -1,4 +1,4 @@
-"""Compare the steps of the ladder and the demo with those of release 0.6.0, and with one core's matmul rate."""
+"""Compare the steps of the ladder and the demo with those of release 0.7.0, and with one core's matmul rate."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def case(size: Size) -> Case:
     )
     return Case(
         name="study_step",
-        says="Steps of the ladder and of the demo's Orth-Dion on one core, against release 0.6.0",
+        says="Steps of the ladder and of the demo's Orth-Dion on one core, against release 0.7.0",
         sides=tuple(sides),
-        questions=tuple(Question(title, "this tree", "0.6.0", (metric,)) for title, metric in ROWS.items()),
+        questions=tuple(Question(title, "this tree", "0.7.0", (metric,)) for title, metric in ROWS.items()),
         rounds=size.rounds,
         agree=(tuple(TREES),),
         missing=MISSING,

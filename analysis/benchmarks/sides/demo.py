@@ -5,6 +5,7 @@ from __future__ import annotations
 import compileall
 import json
 import os
+import resource
 import subprocess
 import sys
 import time
@@ -14,7 +15,10 @@ from analysis.benchmarks.sides.releases import prepare_tree
 
 
 def time_demo(tree: Path, work: Path, options: list[str]) -> dict[str, float]:
-    """Return the wall seconds of the command, of its part until the last run has ended, and of the rest."""
+    """Return the wall seconds of the command, of its part until the last run has ended, and of the rest.
+
+    A second report of its runs gives the CPU seconds.
+    """
     compileall.compile_dir(tree / "simdist", quiet=1)
     command = [sys.executable, "-m", "simdist", "demo", *options]
     environment = os.environ | {"PYTHONPATH": str(tree)}
@@ -26,7 +30,16 @@ def time_demo(tree: Path, work: Path, options: list[str]) -> dict[str, float]:
         sys.exit(demo.returncode)
     seconds = time.perf_counter() - start
     training = ends[-1] - start
-    return {"seconds": seconds, "training_seconds": training, "report_seconds": seconds - training}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    report = [sys.executable, "-m", "simdist", "report", "runs/bandwidth_vs_convergence"]
+    subprocess.run(report, cwd=work, env=environment, capture_output=True, check=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return {
+        "seconds": seconds,
+        "training_seconds": training,
+        "report_seconds": seconds - training,
+        "report_cpu_seconds": after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime,
+    }
 
 
 if __name__ == "__main__":
