@@ -452,10 +452,11 @@ def _program_in_actor(inputs: DriverInputs, workers: int, pads_stacks: bool, str
     scenario, job = _job_in_actor(inputs, workers, pads_stacks, streams)
     if job.streams:
         lower_allocator_thresholds()  # in case that the actor has no jemalloc
+    program = build_program(scenario, job)
     # Workers that rejoin start again, and users' classes may read the initial parameters at any time.
     is_known = is_built_in(scenario.schedule) and is_built_in(scenario.workload)
     job.task.keeps_initial = not (is_known and scenario.lockstep_by_default)
-    return build_program(scenario, job)
+    return program
 
 
 def _script_in_actor(inputs: DriverInputs, pads_stacks: bool) -> ProgramSpec:

@@ -159,6 +159,7 @@ class ModuleTask(Task):
         start = self._initial
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         self._has_trained = False
+        self._is_freed = False
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
 
@@ -269,7 +270,7 @@ class ModuleTask(Task):
         return self._get_initial()[spec.name].to(self._device)
 
     def _get_initial(self) -> dict[str, Tensor]:
-        if self._has_trained and not self.keeps_initial:
+        if self._is_freed:
             raise RunError("this actor has freed its initial parameters; engine.name=inline keeps them")
         return self._initial
 
@@ -279,6 +280,7 @@ class ModuleTask(Task):
         if not (self.keeps_initial or self.scale_costs):
             # In place, because the pager of the current pass has this dictionary.
             self._initial |= {name: make_placeholder(x.shape, x.dtype, x.device) for name, x in self._initial.items()}
+            self._is_freed = True
             gc.collect()  # the pagers of the trial passes refer to them, and to themselves
         elif sum(x.nbytes for x in self._initial.values()) >= MIN_OFFLOADED_BYTES:
             self._initial = {name: map_to_file(x) for name, x in self._initial.items()}
