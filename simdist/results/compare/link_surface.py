@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
 from itertools import chain, pairwise
 from typing import NamedTuple, TypeAlias
 
@@ -68,27 +67,20 @@ def interpolate_times(patches: Sequence[Patch], terms: Column, columns: Sequence
     return times
 
 
-def fit_patches(
-    simulate: Callable[[float, float], Column], rates: Span, latencies: Span, limit: int, rival: Sequence[Patch] = ()
-) -> list[Patch]:
+def fit_patches(simulate: Callable[[float, float], Column], rates: Span, latencies: Span, limit: int) -> list[Patch]:
     """Cover a rectangle of links with patches, except where the times are too irregular.
 
     Args:
         simulate: returns times for a bandwidth and a latency. The first is positive, and decides where all are checked.
         limit: no further region is begun after so many simulations.
-        rival: the times that replace these wherever its first is shorter. There, the patches only have to be slower
-            too, except without latency, from where a step's parts are derived.
     """
-    return _Fitter(simulate, rates, latencies, rival).cover(limit)
+    return _Fitter(simulate, rates, latencies).cover(limit)
 
 
 class _Fitter:
     """Fits the regions of a rectangle, which share their simulations. A region is given by its borders."""
 
-    def __init__(
-        self, simulate: Callable[[float, float], Column], rates: Span, latencies: Span, rival: Sequence[Patch]
-    ) -> None:
-        self._time_rival = cache(lambda link: interpolate_times(rival, build_terms(*link), [0])[0])
+    def __init__(self, simulate: Callable[[float, float], Column], rates: Span, latencies: Span) -> None:
         self._simulate = simulate
         self._rates = rates
         self._latencies = latencies
@@ -182,8 +174,6 @@ class _Fitter:
         """Return 1 for each time of a patch that is too high on a link, -1 if it is too low, and otherwise 0."""
         times = self._measure(link)
         errors = patch.evaluate(np.array([1.0, 1 / link[0], link[1]])) - times
-        if link[1] and min(times[0], times[0] + errors[0]) > self._time_rival(link):
-            return np.zeros_like(errors)
         return np.asarray(np.sign(errors) * (abs(errors) > _TOLERANCE * times))
 
     def _find_tangent(self, link: Link) -> Column:

@@ -40,8 +40,8 @@ _LATENCIES = (0.0, 1.0)
 _DRAWN_LATENCIES = (1e-4, 0.3)
 #: A map of runs with one bandwidth reaches this factor to either side.
 _DRAWN_FACTOR = 30
-#: The most operations over all methods and links, as :meth:`RunSimulator.count_work` counts them: about 10 s.
-MAX_WORK = 600_000
+#: The most operations over all methods and links, as :meth:`RunSimulator.count_work` counts them: about 15 s.
+MAX_WORK = 800_000
 #: The simulations that a convex time may need, and the most that any gets.
 _MIN_SIMULATIONS = 40
 _MAX_SIMULATIONS = 300
@@ -133,16 +133,14 @@ class _LinkMapper:
     def _map_method(self, method: Method) -> MethodTimes:
         stored = {run: run.steps for run in method.runs}
         losses = self._losses[np.isfinite(self._time_targets(stored, self._losses)).all(axis=1)]
-        has_choice = self._offers_one_bucket and self._simulator.has_buckets(method.runs[0])
-        single = self._fit(method, losses, {BUCKETS_KEY: 1}) if has_choice else []
-        variants = [self._fit(method, losses, {}, single), *([single] if has_choice else [])]
+        variants = [self._fit(method, losses, {})]
+        if self._offers_one_bucket and self._simulator.has_buckets(method.runs[0]):
+            variants.append(self._fit(method, losses, {BUCKETS_KEY: 1}))
         indices = count(2)
         targets = {float(loss): [*islice(indices, len(method.runs))] for loss in losses}
         return MethodTimes(variants, targets, [*islice(indices, len(self._time_curve(method, stored)))])
 
-    def _fit(
-        self, method: Method, losses: Column, changes: Mapping[str, Any], rival: Sequence[Patch] = ()
-    ) -> list[Patch]:
+    def _fit(self, method: Method, losses: Column, changes: Mapping[str, Any]) -> list[Patch]:
         simulate = cache(partial(self._simulate, method, losses, changes))
         settings = override(self._simulator.read_settings(method.runs[0]), {"network.latency": 0.0})
         # Times can jump where the default TCP window starts to apply.
@@ -156,7 +154,7 @@ class _LinkMapper:
                 spans = [(0.0, sides[0]), (sides[1], self._latencies[1])]
         work = self._simulator.count_work(method.runs)
         limit = min(_MAX_SIMULATIONS, _MIN_SIMULATIONS + max(0, self._spare_work) // work)
-        patches = [patch for span in spans for patch in fit_patches(simulate, self._rates, span, limit, rival)]
+        patches = [patch for span in spans for patch in fit_patches(simulate, self._rates, span, limit)]
         self._spare_work -= work * max(0, simulate.cache_info().misses - _MIN_SIMULATIONS)
         return patches
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from simdist.results.compare.link_surface import ACCURACY, Patch, build_terms, fit_patches, interpolate_times
+from simdist.results.compare.link_surface import ACCURACY, build_terms, fit_patches, interpolate_times
 
 
 def measure_errors(seconds):
@@ -42,18 +42,3 @@ def test_links_near_a_jump_have_no_time_instead_of_a_wrong_one():
     assert np.nanmax(errors) < ACCURACY
     assert 0 < np.isnan(errors).mean() < 0.25
     assert simulations < 350
-
-
-def test_no_simulations_are_spent_on_a_jump_where_a_rival_is_faster():
-    links = []
-
-    def simulate(rate, latency):
-        links.append((rate, latency))
-        return np.array([max(2, 1e9 / rate) + (300 if rate < 1e9 else 250) * latency])
-
-    rival = Patch(np.ones((1, 3)), np.array([[[0.5], [1e8], [10.0]]]))
-    patches = fit_patches(simulate, (1e5, 1e12), (0.0, 1.0), 300, [rival])
-    assert len(links) <= 40
-    rates = np.logspace(5, 12, 50)
-    without_latency = interpolate_times(patches, build_terms(rates, 0.0), [0]).ravel()
-    assert without_latency == pytest.approx(np.maximum(2, 1e9 / rates), rel=ACCURACY)

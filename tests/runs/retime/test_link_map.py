@@ -128,7 +128,7 @@ def test_the_summary_is_short_and_its_first_caveat_is_the_scale(comparison, caps
 def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monkeypatch):
     limits = []
 
-    def fit_patches(simulate, rates, latencies, limit, rival):
+    def fit_patches(simulate, rates, latencies, limit):
         limits.append(limit)
         for number in range(limit if len(limits) == 2 else 0):
             simulate(1e6 + number, 0.0)
