@@ -260,6 +260,7 @@ def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
 @pytest.mark.parametrize("shards", [1, 2])
 def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine(tmp_path, shards):
     changes = {**RECIPE, "mesh.one_hop": True, "diagnostics.every": 1, "accumulate": 2}
+    changes["compute.fit"] = 3  # buckets cost no calls, so that overlap can only help
     plain = train(tmp_path / "plain", 2, shards, **changes)
     overlapped = train(tmp_path / "overlapped", 2, shards, **changes, **{"overlap.policy": "dataflow"})
     for key in ("params_sha256", "ledger_sha256"):

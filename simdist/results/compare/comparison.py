@@ -225,6 +225,7 @@ class Comparison:
         offers_one_bucket: whether each time is the better of those with a run's own number of buckets and with one.
         link_map: the times at any bandwidth and latency, if they were simulated.
         link_obstacle: why they could not be.
+        bucket_note: the end of ``alignment`` on the offer of one bucket, which may follow the winners.
         source: the runs' folders in a suggested command. Pages, which get shared, keep the placeholder.
         data: the results that do not depend on the chosen target; derived from the fields, unless given as ``shared``.
     """
@@ -251,6 +252,7 @@ class Comparison:
     offers_one_bucket: bool = False
     link_map: LinkMap | None = None
     link_obstacle: str = ""
+    bucket_note: str = ""
     source: str = "RUNS"
     shared: InitVar[ComparisonData | None] = None
     data: ComparisonData = field(init=False, repr=False)

@@ -108,7 +108,8 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         rate = "download rate" if comparison.fixed_upload else "bandwidth"
-        statements.append(f"Fastest to {comparison.target.goal}, by {rate} of {link}:")
+        retimed = filter(None, [comparison.alignment.removesuffix(comparison.bucket_note).strip()])
+        statements = [*retimed, *statements, f"Fastest to {comparison.target.goal}, by {rate} of {link}:"]
     else:
         statements += _rank_on_one_network(comparison)
         statements += [f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.", *alignment]
@@ -120,7 +121,8 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     for fastest, name, _ in rows:
         if (margin := comparison.measure_margin(fastest)) and margin.challenger:
             details.append(f"From {fastest.span}, {name} is {margin.describe()}.")
-    return Conclusion(statements, rows, [*scale, *(alignment if ranges else ()), *notes[:_MAX_CAVEATS]], details)
+    buckets = [comparison.bucket_note] if ranges and comparison.bucket_note else []
+    return Conclusion(statements, rows, [*scale, *buckets, *notes[:_MAX_CAVEATS]], details)
 
 
 def state_conclusion(comparison: Comparison, with_details: bool = True) -> str:

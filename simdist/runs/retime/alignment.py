@@ -76,7 +76,7 @@ def compare_alike(
         comparison = compare_runs(runs, target, by)
     runs, bucket_sentence = offer_one_bucket(runs, simulator, given)
     if bucket_sentence:
-        comparison = replace(compare_runs(runs, target, by), offers_one_bucket=True)
+        comparison = replace(compare_runs(runs, target, by), offers_one_bucket=True, bucket_note=bucket_sentence)
     alignment = " ".join([gpu_sentence, *sentences, bucket_sentence]).strip()
     return replace(comparison, alignment=alignment, link_use=link_use)
 

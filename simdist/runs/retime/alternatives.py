@@ -79,17 +79,22 @@ def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> li
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
             if variation.key not in subjects and any(changes.values()):
-                base = _offer_one_bucket(comparison, given) if variation.key == "network.latency" else comparison
+                is_far = variation.key == "network.latency" and may_change_buckets(comparison.shown_runs, given)
+                adds_calls = any(
+                    settings[run].compute.eager_costs and simulator.has_buckets(run, own) > simulator.has_buckets(run)
+                    for run, own in changes.items()
+                )
+                base = _offer_one_bucket(comparison) if is_far or adds_calls else comparison
                 alternatives.append(_apply(variation, changes, base, simulator, shares_connections))
         except InputError as error:
             alternatives.append(Alternative(variation.name, {}, None, _explain("the runs", error)))
     return alternatives
 
 
-def _offer_one_bucket(comparison: Comparison, given: Collection[str]) -> Comparison:
-    if comparison.offers_one_bucket or not may_change_buckets(comparison.shown_runs, given):
+def _offer_one_bucket(comparison: Comparison) -> Comparison:
+    if comparison.offers_one_bucket:
         return comparison
-    sentence = "At this latency, each method gets the better of its own overlap.buckets and one."
+    sentence = "Each method gets the better of its own overlap.buckets and one."
     return replace(comparison, offers_one_bucket=True, alignment=f"{comparison.alignment} {sentence}".strip())
 
 

@@ -84,7 +84,10 @@ def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, c
     labels = ["AdamW", "Orth-Dion"]
     if not other.keys() & {"clip_grad_norm", "overlap.policy"}:
         draw.shuffle(labels)
-    sides = {label: {"workload.depth": 1, **side} for label, side in zip(labels, (favored, other), strict=True)}
+    sides = {
+        label: {"workload.depth": 1, "compute.fit": 3, **side}
+        for label, side in zip(labels, (favored, other), strict=True)
+    }
     rates = {label: draw.uniform(0.02, 0.03) for label in labels}
     runs = {label: plan_run(tmp_path, label, rates[label], **settings) for label, settings in sides.items()}
     if condition == "tuning":
@@ -210,7 +213,7 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
 
 
 def test_connections_that_limit_nothing_are_neither_changed_nor_named(tmp_path):
-    settings = {**LONG_LINK, "network.window": "1GB"}
+    settings = {**LONG_LINK, "network.window": "1GB", "compute.fit": 3}  # no offer of one bucket
     plan_run(tmp_path, "AdamW", **settings)
     plan_run(tmp_path, "DiLoCo", optimizer="AdamW", schedule={"name": "diloco", "every": 2}, **settings)
     assert build_comparison([tmp_path]).condition_notes == []
