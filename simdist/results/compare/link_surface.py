@@ -25,6 +25,7 @@ ACCURACY = 0.03
 #: The error that is accepted on a simulated link.
 _TOLERANCE = 0.015
 _MAX_PLANES = 12
+_MINIMAX_ITERATIONS = 10
 #: The relative step of a finite difference.
 _STEP = 1e-3
 #: The latency in seconds whose step is also that of shorter ones.
@@ -114,14 +115,14 @@ class _Fitter:
         return [np.vstack([borders, side]) for side in (cut, -cut)]
 
     def _fit_flat(self, borders: Column) -> Patch | None:
-        """Return one least-squares plane if that suffices. Unlike tangents, it is not misled by small ripples."""
+        """Return one plane if that suffices. Unlike tangents, it is not misled by small ripples."""
         corners = self._list_corners(borders)
         middles = (corners + np.roll(corners, 1, axis=0)) / 2
         for checks in (corners, [corners.mean(axis=0)], middles):
             links = [*dict.fromkeys([*self._list_known(borders), *map(self._round, checks)])]
             times = np.array([*map(self._measure, links)])
             terms = build_terms(*np.array(links).T) * self._scale
-            plane = np.linalg.lstsq(terms / times[:, :1], times / times[:, :1], rcond=None)[0]
+            plane = _fit_minimax(terms / times[:, :1], times / times[:, :1])
             patch = Patch(borders, (plane * self._scale[:, None])[None])
             if any(self._compare(patch, link).any() for link in links):
                 return None
@@ -187,6 +188,18 @@ class _Fitter:
             waits = (self._measure((rate, other_latency)) - times) / (other_latency - latency)
             self._tangents[link] = np.array([times - bits / rate - waits * latency, bits, waits])
         return self._tangents[link]
+
+
+def _fit_minimax(terms: Column, times: Column) -> Column:
+    """Return the plane with about the smallest worst error of the first time, by Lawson's reweighted least squares."""
+    weights = np.ones((len(terms), 1))
+    for _ in range(_MINIMAX_ITERATIONS):
+        plane = np.linalg.lstsq(weights * terms, weights * times, rcond=None)[0]
+        errors = abs(terms @ plane - times)[:, :1]
+        if errors.max() < _TOLERANCE:
+            break
+        weights *= np.sqrt(errors / errors.max())
+    return np.asarray(plane)
 
 
 def _step_within(value: float, step: float, span: Span) -> float:
