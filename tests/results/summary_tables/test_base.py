@@ -54,12 +54,12 @@ def test_latex_gets_rules_of_booktabs_and_no_sign_that_means_something() -> None
 
 
 def test_markdown_escapes_what_parts_cells() -> None:
-    assert r"| #2 \| c | 2 | never |" in TABLE.markdown()
+    assert r"| #2 \| c | 2.000 | never |" in TABLE.markdown()
 
 
 @pytest.mark.parametrize(
     ("mean", "half", "text"),
-    [(1.98765, 0.0123, "1.988 ± 0.012"), (1.98765, 0.5, "1.99 ± 0.50"), (123.4, 56.7, "123 ± 57"), (2.5, 0.0, "2.5")],
+    [(1.98765, 0.0123, "1.988 ± 0.012"), (1.98765, 0.5, "1.99 ± 0.50"), (123.4, 56.7, "123 ± 57"), (2.5, 0.0, "2.500")],
 )
 def test_digits_end_where_the_interval_makes_them_meaningless(mean: float, half: float, text: str) -> None:
     assert format_interval(mean, half) == text
