@@ -22,6 +22,7 @@ from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
 
 _LOOPBACK = Route((), 0.0)
+_PATH_RESULTS = "paths"
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
@@ -30,11 +31,13 @@ class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
     Networks share this object if two cache keys match. ``layout`` covers the topology and the routing policy.
-    ``limits`` covers the message overhead, the TCP windows, the workers' hosts and the intra-host links.
+    ``limits`` covers the message overhead, the TCP windows, the workers' hosts and the intra-host links. ``paths`` is
+    equal if all routes cross the same links, whatever their latencies.
     """
 
     layout: object
     limits: object
+    paths: object
     finder: RouteFinder
     by_hosts: dict[tuple[str, str], Route]
     derived: dict[Hashable, Any]
@@ -116,6 +119,8 @@ class Network:
             half-duplex). See :class:`~simdist.network.network.IntraHostLinks` for intra-host names.
         link_of: maps each directed edge of the graph to its index in ``links``.
         capacities: nominal payload bandwidth of each link in bit/s.
+        latencies: one-way seconds of each link, and of the other direction if it is half-duplex; shape [links, 2].
+            Intra-host links have zeros.
         variation: the factors by which the capacities change over time, or None.
         sharing: the max-min fair allocator for these capacities.
         hosts: host of each worker.
@@ -173,8 +178,10 @@ class Network:
         self.sharing = Sharing(self.capacities, self.variation, self.links)
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
+        self.latencies = np.zeros((len(self.links), 2))
         host_nodes = set(self.hosts)
         for one, other, link, latency in edges:
+            self.latencies[link, int(one > other)] = latency
             if 2 * latency >= LONG_ROUND_TRIP_SECONDS and not {one, other} & host_nodes:
                 self.long_distance_mask[link] = True
         self.has_latency = any([settings.message_overhead, settings.host_latency, *(edge[3] for edge in edges)])
@@ -195,7 +202,11 @@ class Network:
         shared = next((known for known in alike if known.limits == limits), None)
         if shared is None:
             finder = alike[0].finder if alike else RouteFinder(graph, link_of, routing, ecmp_seed)
-            shared = _Routing(layout, limits, finder, {}, {})
+            # In a tree, no latency can change a route.
+            is_tree = nx.is_forest(nx.Graph([edge[:2] for edge in edges])) if edges else True
+            paths = threading.get_ident(), [edge[:3] for edge in edges] if is_tree else layout, routing, limits
+            results = (known.derived[_PATH_RESULTS] for known in tuple(_recent_routings) if known.paths == paths)
+            shared = _Routing(layout, limits, paths, finder, {}, {_PATH_RESULTS: next(results, {})})
             _recent_routings.append(shared)
         self._paths = shared.finder
         self._routes = shared.by_hosts
@@ -219,6 +230,12 @@ class Network:
     def order_results(self) -> dict[Hashable, Any]:
         """The part of ``route_results`` for results that also depend on :attr:`capacity_order`."""
         results: dict[Hashable, Any] = self.route_results.setdefault(self.capacity_order, {})
+        return results
+
+    @property
+    def path_results(self) -> dict[Hashable, Any]:
+        """A cache that is also shared by networks with other latencies, if their routes cross the same links."""
+        results: dict[Hashable, Any] = self.route_results.setdefault(_PATH_RESULTS, {})
         return results
 
     def route(self, source: int, target: int) -> Route:

@@ -63,12 +63,23 @@ class ChannelKind(NamedTuple):
         return self.members.shape, *(part.tobytes() for part in self)
 
 
+def list_channel_routes(network: Network, kinds: Sequence[ChannelKind]) -> list[Route]:
+    """Return the route of each connection of each channel."""
+    return [route for kind in kinds for route in list_routes(network, kind.members, kind.connections)]
+
+
+def color_delays(routes: Sequence[Route]) -> Colors:
+    """Return colors that are equal for routes with the same latencies and window."""
+    return assign_colors([route[1:] for route in routes])
+
+
 class NetworkSymmetry:
     """The classes of workers and channels, and the network as one channel of each class sees it.
 
     Args:
         workers: equal for workers that do the same work from the same time on.
         kinds: the channels, which are numbered consecutively over all kinds.
+        routes: the result of :func:`list_channel_routes`.
         memberships: the edges between the sets ``workers`` and ``channels``, in both directions.
 
     Attributes:
@@ -80,19 +91,23 @@ class NetworkSymmetry:
     """
 
     def __init__(
-        self, network: Network, workers: Colors, kinds: Sequence[ChannelKind], memberships: Sequence[Edges]
+        self,
+        network: Network,
+        workers: Colors,
+        kinds: Sequence[ChannelKind],
+        routes: Sequence[Route],
+        memberships: Sequence[Edges],
     ) -> None:
         self._kinds = [kind for kind in kinds for _ in range(len(kind.members))]
         counts = np.array([len(kind.connections) for kind in self._kinds], dtype=np.intp)
         self._offsets = np.cumsum(counts) - counts
-        routes = [route for kind in kinds for route in list_routes(network, kind.members, kind.connections)]
         crossings = _list_crossings(routes)
         ownership = Edges("channels", np.repeat(np.arange(len(counts)), counts), "connections", np.arange(len(routes)))
         sizes = np.concatenate([workers[:0], *(kind.colors for kind in self._kinds)])
         initial = {
             "workers": workers,
             "channels": assign_colors(map(id, self._kinds)),
-            "connections": refine(assign_colors([route[1:] for route in routes]), sizes),
+            "connections": refine(color_delays(routes), sizes),
             "links": assign_colors(network.capacities.tolist()),
         }
         edges = [ownership, crossings, crossings.reverse(), ownership.reverse(), *memberships]
@@ -110,17 +125,25 @@ class NetworkSymmetry:
         hops = np.column_stack([self._classes[crossings.sources[kept]], link_classes[crossings.targets[kept]]])
         for connection, link in hops.tolist():
             crossed[connection].append(link)
-        self._routes = [
-            Route(tuple(sorted(links)), *routes[first][1:])
-            for links, first in zip(crossed, first_connections.tolist(), strict=True)
-        ]
-        self._reduced = WeakKeyDictionary[MessageTable, dict[int, tuple[RoundScript, list[Route]]]]()
+        self._crossed = dict(zip(first_connections.tolist(), (tuple(sorted(links)) for links in crossed), strict=True))
+        self._routes = self._build_routes(routes)
+        #: By table and channel, the messages, and each one's class of connections with its number of copies.
+        self._reduced = WeakKeyDictionary[MessageTable, dict[int, tuple[RoundScript, dict[int, int]]]]()
 
     def with_capacities(self, network: Network) -> NetworkSymmetry:
         """Return a copy with the link capacities of ``network``; routes, and which links are equal, must match."""
         other = copy(self)
         other.sharing = self._build_sharing(network)
         return other
+
+    def with_delays(self, routes: Sequence[Route]) -> NetworkSymmetry:
+        """Return a copy with the delays of ``routes``; their links and :func:`color_delays` must match."""
+        other = copy(self)
+        other._routes = self._build_routes(routes)
+        return other
+
+    def _build_routes(self, routes: Sequence[Route]) -> list[Route]:
+        return [Route(links, *routes[first][1:]) for first, links in self._crossed.items()]
 
     def _build_sharing(self, network: Network) -> Sharing:
         return Sharing(network.capacities[self._links], names=[network.links[link] for link in self._links.tolist()])
@@ -134,20 +157,22 @@ class NetworkSymmetry:
         known = self._reduced.setdefault(table, {})
         if channel not in known:
             known[channel] = self._select_messages(channel, table)
-        return known[channel]
+        script, copies = known[channel]
+        routes = ((self._routes[number], count) for number, count in copies.items())
+        return script, [route if count == 1 else route._replace(links=route.links * count) for route, count in routes]
 
-    def _select_messages(self, channel: int, table: MessageTable) -> tuple[RoundScript, list[Route]]:
+    def _select_messages(self, channel: int, table: MessageTable) -> tuple[RoundScript, dict[int, int]]:
         own = self._offsets[channel] + np.searchsorted(self._kinds[channel].connections, table.connections)
         classes, first, route_of = np.unique(self._classes[own], return_index=True, return_inverse=True)
-        routes = [self._routes[number] for number in classes.tolist()]
+        copies = np.ones(len(classes), dtype=np.intp)
         kept = np.flatnonzero(np.isin(table.connection, first))
         if len(table.repeats) == 1 and len(set(table.size[kept].tolist())) == 1:
             # Parallel rings repeat a connection. One message that crosses its links as often stands for them.
             _, distinct, copies = np.unique(route_of[table.connection[kept]], return_index=True, return_counts=True)
-            routes = [one._replace(links=one.links * n) for one, n in zip(routes, copies.tolist(), strict=True)]
             kept = kept[distinct]
         used = route_of[table.connection[kept]]
-        return RoundScript.encode(table.repeats, table.round[kept], used, table.size[kept]), routes
+        script = RoundScript.encode(table.repeats, table.round[kept], used, table.size[kept])
+        return script, dict(zip(classes.tolist(), copies.tolist(), strict=True))
 
 
 def _list_crossings(routes: Sequence[Route]) -> Edges:

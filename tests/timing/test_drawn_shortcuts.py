@@ -58,8 +58,8 @@ def draw_case(seed):
     compute = ComputeModel(1e9, (1.7,) * slow + (1.0,) * (workers - slow))
     overlap = Scrambled(seed=seed, streams=draw.choice([1, 4]))
 
-    def build_simulator(bandwidth, **options):
-        network = topology.model_copy(update={"bandwidth": bandwidth}).network(workers)
+    def build_simulator(bandwidth, latency=topology.latency, **options):
+        network = topology.model_copy(update={"bandwidth": bandwidth, "latency": latency}).network(workers)
         return StepSimulator(network, mesh, algorithm, compute, overlap, **options)
 
     return tuple(step), build_simulator
@@ -73,6 +73,15 @@ def test_shortcuts_and_results_of_other_bandwidths_change_no_time(seed):
     for bandwidth in (1e7, 7e7, 2e9):
         found = build_simulator(bandwidth, shared=shared).simulate(step)
         assert_same_times(found, build_simulator(bandwidth, exact=True).simulate(step), 0.0)
+
+
+@pytest.mark.sample(20)
+@pytest.mark.parametrize("seed", range(300))
+def test_results_of_other_latencies_change_no_time(seed):
+    step, build_simulator = draw_case(seed)
+    for latency in (2e-4, 7e-3, 0.0):
+        found = build_simulator(7e7, latency, shared=SharedResults()).simulate(step)
+        assert_same_times(found, build_simulator(7e7, latency, exact=True).simulate(step), 0.0)
 
 
 @pytest.mark.slow

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+import networkx as nx
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from simdist.communication.algorithms import collectives_named
 from simdist.communication.algorithms.nccl import Nccl
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import Star, network, topology
+from simdist.network.link_settings import LinkSettings
 from simdist.network.routing import RouteFinder
 from simdist.runs.timing_builders import build_step_simulator, describe_routing
 from simdist.scenario.overrides import override
@@ -19,6 +22,7 @@ from simdist.scenario.timing_config import Conditions
 from simdist.timing import step_time
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.pipelined_durations import StreamLoads
+from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.scheduler import ScalarScheduler, VectorizedScheduler
 from simdist.timing.graph import closed_form
 from simdist.timing.graph.closed_form import ClosedFormEvaluator
@@ -116,13 +120,14 @@ def test_repeated_steps_are_not_simulated_again(monkeypatch: pytest.MonkeyPatch)
     assert seconds == [plain.advance((*step,)).simulated_seconds for step in steps]
 
 
-def test_only_collectives_on_changed_links_are_timed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("changes", [{"network.bandwidth": 7e9}, {"network.latency": 0.007}])
+def test_only_collectives_on_changed_links_are_timed_again(changes, monkeypatch):
     forget_networks()
-    shared, faster = SharedResults(), override(ISLANDS, {"network.bandwidth": 7e9})
-    expected = describe(build_step_simulator(faster).simulate(STEP))
-    build_step_simulator(ISLANDS, shared=shared).simulate(STEP)
+    changed = override(ISLANDS, changes)
+    expected = describe(build_step_simulator(changed).simulate(STEP))
+    build_step_simulator(ISLANDS, shared=SharedResults()).simulate(STEP)
     timed = record_calls(monkeypatch, CollectiveTimer, "_on_constant_links")
-    assert describe(build_step_simulator(faster, shared=shared).simulate(STEP)) == expected
+    assert describe(build_step_simulator(changed, shared=SharedResults()).simulate(STEP)) == expected
     assert [axis for axis, *_ in timed] == ["replicas"]
 
 
@@ -187,6 +192,50 @@ def test_another_rate_between_sites_keeps_algorithms_and_symmetries(monkeypatch)
     build_step_simulator(override(first, {"network.bandwidth": 7e6})).simulate(CONTENDING)
     assert replays
     assert choices == searches == reductions == []
+
+
+def test_another_latency_between_sites_keeps_symmetries(monkeypatch):
+    farther = override(ISLANDS, {"network.latency": 0.007})
+    forget_networks()
+    expected = describe(build_step_simulator(farther).simulate(CONTENDING))
+    forget_networks()
+    assert describe(build_step_simulator(ISLANDS).simulate(CONTENDING)) != expected
+    searches = record_calls(monkeypatch, NetworkSymmetry, "__init__")
+    reductions = record_calls(monkeypatch, NetworkSymmetry, "_select_messages")
+    assert describe(build_step_simulator(farther).simulate(CONTENDING)) == expected
+    assert searches == reductions == []
+
+
+TREE = [("h0", "a"), ("h1", "a"), ("h2", "b"), ("h3", "b"), ("a", "b")]
+
+
+@pytest.mark.parametrize(
+    ("detour", "duplex", "edges", "changes"),
+    [
+        ([], "full", [("h0", "a")], {"latency": 0.003}),
+        ([], "full", [("h0", "a")], {"bandwidth": 1e6}),
+        ([], "half", [("a", "b")], {"latency": 0.003}),
+        ([], "half", [("b", "a")], {"latency": 0.003}),
+        ([("a", "c"), ("c", "b")], "full", [("a", "c"), ("c", "a"), ("c", "b"), ("b", "c")], {"latency": 0.0}),
+    ],
+)
+def test_a_network_with_one_changed_link_gets_its_own_times(detour, duplex, edges, changes):
+    def simulate():
+        built = network.Network(graph, ["h0", "h1", "h2", "h3"], links=LinkSettings(duplex=duplex))
+        compute = ComputeModel(1e13, (1.0,) * 4)
+        simulator = StepSimulator(built, (2, 2), collectives_named("ring"), compute, shared=SharedResults())
+        return [describe(simulator.simulate(step)) for step in (CONTENDING, STEP)]
+
+    graph = nx.DiGraph()
+    for link in (*TREE, *detour):
+        topology.add_link(graph, *link, bandwidth=1e8, latency=1e-4)
+    forget_networks()
+    before = simulate()
+    for edge in edges:
+        graph.edges[edge].update(changes)
+    after = simulate()
+    forget_networks()
+    assert before != after == simulate()
 
 
 @pytest.mark.parametrize("collectives", ["nccl", "auto"])

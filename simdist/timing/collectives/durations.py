@@ -57,13 +57,14 @@ class CollectiveTimer:
     """Calculator of closed-form collective durations on ``network``, cached if link bandwidths are constant.
 
     ``planner`` selects each process group's collective algorithm, such as a ring. With ``shared``, the timers of
-    networks that differ only in their link bandwidths reuse each other's durations on the links that are unchanged.
+    networks that differ only in bandwidths and latencies reuse each other's durations on the links that are unchanged.
     """
 
     _MAX_CACHED = 16384
 
     def __init__(self, network: Network, planner: AlgorithmSelector, shared: bool = False) -> None:
-        self._shared = CapacityCache[GroupDurations | None](network, (GroupDurations, planner.mesh) if shared else None)
+        owner = (GroupDurations, planner.mesh) if shared else None
+        self._shared = CapacityCache[GroupDurations | None](network, owner, marks_latencies=True)
         self._network = network
         self.planner = planner
         self._times: dict[tuple[str, str, int, int], GroupDurations | None] = {}

@@ -19,7 +19,7 @@ from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.color_refinement import Edges, assign_colors
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.worker_roles import AsymmetryError, Channel, Transfer, WorkerRoles
-from simdist.timing.network_symmetry import ChannelKind, NetworkSymmetry
+from simdist.timing.network_symmetry import ChannelKind, NetworkSymmetry, list_channel_routes
 
 
 class WorkerSymmetry:
@@ -44,7 +44,8 @@ class WorkerSymmetry:
         devices = [id(compute.get_worker_model(worker)) for worker in range(network.workers)]
         workers = assign_colors(zip(roles.programs, devices, compute.slowness, strict=True))
         kinds = list(map(self._build_kind, alike.values()))
-        self._classes = NetworkSymmetry(network, workers, kinds, self._list_memberships())
+        routes = list_channel_routes(network, kinds)
+        self._classes = NetworkSymmetry(network, workers, kinds, routes, self._list_memberships())
         self.representative: list[int] = self._classes.representatives[self._classes.worker_of].tolist()
         self.sharing = self._classes.sharing
         self._sizes = Counter(self._classes.channel_of)

@@ -15,7 +15,7 @@ from simdist.timing.color_refinement import Colors, Edges, assign_colors
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.graph.uniform_closed_form import is_uniform
-from simdist.timing.network_symmetry import ChannelKind, NetworkSymmetry
+from simdist.timing.network_symmetry import ChannelKind, NetworkSymmetry, color_delays, list_channel_routes
 
 _MAX_CACHED = 128
 
@@ -64,17 +64,27 @@ def find_symmetry(
         for axis, numbers in alike:
             tables = [planner.tabulate_messages(*key, numbers[0]) for key in transfers[axis]]
             kinds.append(ChannelKind.from_tables(planner.groups.index[axis][list(numbers)], tables))
-        by_connections = layout, *(kind.describe() for kind in kinds)
-        if (symmetry := known.get(by_connections)) is None:
-            classes = NetworkSymmetry(network, workers, kinds, list_memberships([kind.members for kind in kinds]))
-            channels = [(axis, number) for axis, numbers in alike for number in numbers]
-            symmetry = StepSymmetry(classes, planner.groups, {key: index for index, key in enumerate(channels)})
+        channels = [(axis, number) for axis, numbers in alike for number in numbers]
+        numbered = {key: index for index, key in enumerate(channels)}
+        symmetry = StepSymmetry(_find_classes(network, workers, kinds), planner.groups, numbered)
         if len(known) >= _MAX_CACHED:
             known.clear()
-        known[by_sizes] = known[by_connections] = symmetry
+        known[by_sizes] = symmetry
     if not symmetry.classes.saves_work:
         return None
     return replace(symmetry, classes=symmetry.classes.with_capacities(network))
+
+
+def _find_classes(network: Network, workers: Colors, kinds: Sequence[ChannelKind]) -> NetworkSymmetry:
+    """Return the classes, which other sizes and latencies share if the same connections are alike."""
+    routes = list_channel_routes(network, kinds)
+    key = workers.tobytes(), network.capacity_order, color_delays(routes).tobytes(), *(one.describe() for one in kinds)
+    known: dict[Hashable, NetworkSymmetry] = network.path_results.setdefault(NetworkSymmetry, {})
+    if key not in known:
+        if len(known) >= _MAX_CACHED:
+            known.clear()
+        known[key] = NetworkSymmetry(network, workers, kinds, routes, list_memberships([one.members for one in kinds]))
+    return known[key].with_delays(routes)
 
 
 def _partition_groups(planner: AlgorithmSelector, axis: str, transfers: Sequence[_Transfer]) -> list[tuple[int, ...]]:
