@@ -62,7 +62,7 @@ def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> li
     if not comparison.lacks_losses:  # a method that is far from the target has no time under any assumption
         timed = {*comparison.reaching, *find_near_misses(comparison)}
         comparison = replace(comparison, shown=[method for method in comparison.shown if method.label in timed])
-    simulator = RunSimulator(estimates=True, offers_one_bucket=comparison.offers_one_bucket)
+    simulator = RunSimulator(estimates=True, offers_one_bucket=comparison.offers_one_bucket, shortcuts=True)
     settings = {}
     for method in comparison.shown:
         try:

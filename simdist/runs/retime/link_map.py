@@ -70,7 +70,7 @@ class _LinkMapper:
 
     def __init__(self, comparison: Comparison, given: Collection[str]) -> None:
         self._comparison = comparison
-        self._simulator = simulator = RunSimulator()
+        self._simulator = simulator = RunSimulator(shortcuts=True)
         self._route_links = {run: self._check(run, one.label) for one in comparison.shown for run in one.runs}
         runs = comparison.shown_runs
         subjects = find_subjects(runs)

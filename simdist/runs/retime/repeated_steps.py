@@ -100,8 +100,12 @@ class RepeatedSteps:
             replayed=recorded,
         )
 
-    def _build_simulator(self, conditions: HasTimingConfig) -> StepSimulator:
-        return build_step_simulator(conditions, shared=self._cache.get(conditions))
+    def approximate_times(self, conditions: HasTimingConfig) -> tuple[dict[str, Column], int | None]:
+        """Return :meth:`simulate_times` faster, but not to the last bit."""
+        return self.simulate_times(conditions, self._build_simulator(conditions, shortcuts=True))
+
+    def _build_simulator(self, conditions: HasTimingConfig, shortcuts: bool = False) -> StepSimulator:
+        return build_step_simulator(conditions, shared=self._cache.get(conditions), shortcuts=shortcuts)
 
     def _simulate_until_steady(
         self, conditions: HasTimingConfig, simulator: StepSimulator

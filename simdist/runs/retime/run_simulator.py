@@ -60,15 +60,17 @@ class RunSimulator:
             overrides.
         offers_one_bucket: whether the runs' known times, and so all others, are the better of those with their own
             number of buckets and with one.
+        shortcuts: whether lockstep times may differ from a retiming's in their last bits, which is faster.
 
     Attributes:
         sends_updates: whether, in any loaded run, the optimizer sends messages between replicas that could overlap
             with the backward pass.
     """
 
-    def __init__(self, estimates: bool = False, offers_one_bucket: bool = False) -> None:
+    def __init__(self, estimates: bool = False, offers_one_bucket: bool = False, shortcuts: bool = False) -> None:
         self.sends_updates = False
         self._estimates = estimates
+        self._shortcuts = shortcuts
         self._offers_one_bucket = offers_one_bucket
         self._known_offer = offers_one_bucket
         #: Returns the timing settings under which a run is shown.
@@ -237,7 +239,7 @@ class RunSimulator:
         self.sends_updates |= _sends_updates(steps.recording.busiest_ops)
         log = steps.recording.stored
         if not isinstance(log, EventLog):
-            return steps.simulate_times
+            return steps.approximate_times if self._shortcuts else steps.simulate_times
         too_large = InputError("it is too large to retime within a report")
         if not self._estimates:
             if sum(map(len, log.wave_indices)) > MAX_WAVES:
