@@ -19,6 +19,7 @@ from simdist.results.reporting.headline import build_conclusion
 from simdist.runs.retime import bucket_choice, link_map
 from simdist.runs.retime.link_map import add_link_map
 from simdist.runs.retime.report_runs import prepare_report_runs
+from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.runs.site_options import SiteOptions
 from simdist.studies.comparison import build_comparison
 from tests.results.reporting import test_browser
@@ -71,6 +72,17 @@ def test_interpolated_times_match_retimings(runs, comparison):
         for label, times in comparison.link_map.methods.items():
             expected = retime(runs[label], rate, latency)
             assert times.interpolate(TARGET, rate, latency) == pytest.approx(expected, rel=ACCURACY)
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Orth-Dion"])
+def test_shortcuts_change_only_the_rounding_of_times(comparison, name):
+    run = comparison.first_runs[name]
+    plain = RunSimulator()
+    fast = RunSimulator(shortcuts=True)
+    for rate, latency in draw_links(4, 4):
+        link = {"network.bandwidth": rate, "network.latency": latency}
+        for column in ("simulated_seconds", "compute_seconds"):
+            assert fast.simulate(run, link)[column] == pytest.approx(plain.simulate(run, link)[column], rel=1e-9)
 
 
 def test_the_long_latency_gives_each_method_its_better_buckets(runs, comparison):
