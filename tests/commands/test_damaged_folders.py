@@ -89,15 +89,26 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
     return refused
 
 
-@pytest.mark.parametrize(("key", "value"), [("fit", "text"), ("fit", 99), ("software", "text"), ("scale", -1)])
-def test_a_report_names_an_invalid_speed_setting(call, folder, key, value):
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("compute.fit", "text"),
+        ("compute.fit", 99),
+        ("compute.software", "text"),
+        ("compute.scale", -1),
+        ("mesh", None),
+        ("mesh.replicas", [1]),
+        ("evaluation", [1]),
+    ],
+)
+def test_a_report_names_an_invalid_setting(call, folder, key, value):
     file = folder / "scenario.yaml"
-    file.write_text(dump_yaml(changed(parse_yaml(file.read_text(), "a test"), ("compute", key), value)))
+    file.write_text(dump_yaml(changed(parse_yaml(file.read_text(), "a test"), key.split("."), value)))
     environment = json.loads((folder / "environment.json").read_text())
     (folder / "environment.json").write_text(json.dumps(changed(environment, ("scenario_sha256",), GONE)))
     status, message = call("report", str(folder))
     assert status == 2
-    assert f"compute.{key}: got {value!r}" in message
+    assert f"{key}: got {value!r}" in message
 
 
 @pytest.mark.exhaustive(keep=["json"])

@@ -229,6 +229,16 @@ class SavedLearningRate(FileSchema):
     decay_fraction: Amount | None = None
 
 
+class SavedMesh(FileSchema):
+    """Schema of the ``mesh`` section of ``scenario.yaml``."""
+
+    replicas: Count = 1
+    shards: Count = 1
+    stages: Count = 1
+    tensor: Count = 1
+    experts: Count = 1
+
+
 class SavedScenario(FileSchema):
     """Schema of a run's saved settings file, such as ``scenario.yaml``. Validating it imports no user code."""
 
@@ -237,12 +247,18 @@ class SavedScenario(FileSchema):
     steps: Count = 1
     accumulate: Count = 1
     launch: SavedLaunch | None = None
+    mesh: SavedMesh = Field(default_factory=SavedMesh)
     optimizer: SavedSection = Field(default_factory=SavedSection)
     lr_schedule: SavedLearningRate | None = None
     workload: SavedSection = Field(default_factory=SavedSection)
     network: dict[str, Any] = Field(default_factory=dict)
     compute: dict[str, Any] = Field(default_factory=dict)
     overlap: dict[str, Any] = Field(default_factory=dict)
+    schedule: SavedSection | None = None
+    engine: SavedSection | None = None
+    evaluation: dict[str, Any] | None = None
+    privacy: dict[str, Any] | None = None
+    wire: dict[str, Any] | None = None
 
 
 class SavedSweep(FileSchema):
