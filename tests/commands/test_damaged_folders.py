@@ -207,6 +207,18 @@ def test_missing_or_unreadable_files_are_rejected(call: Call, folder: Path, name
     assert answers(call, folder, how)
 
 
+def test_retime_rejects_a_root_outside_the_mesh(call: Call, folder: Path) -> None:
+    file = folder / "program.json"
+    program = json.loads(file.read_text())
+    collectives = [op for wave in program["structures"][-1] for op in wave if op["kind"] == "collective"]
+    collectives[-1]["root"] = 2
+    file.write_text(json.dumps(program))
+    status, message = call("retime", str(folder), "network.bandwidth=1Gbit/s")
+    assert status == 2
+    assert "program.json" in message
+    assert "root: got 2" in message
+
+
 @pytest.mark.parametrize("edit", [lambda text: text.replace("1Mbit/s", "2Mbit/s"), lambda text: text[: len(text) // 2]])
 def test_retime_rejects_a_scenario_edited_after_the_run(call: Call, folder: Path, edit: Callable[[str], str]) -> None:
     file = folder / "scenario.yaml"

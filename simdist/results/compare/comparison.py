@@ -316,8 +316,16 @@ class Comparison:
         """Return the margin by which one of :attr:`ranges` is won; None if all choices tie, or it has no curves."""
         if not self.ranges:
             return None
-        curves = {**self.one_site_curve, **self.time_curves}
-        return measure_margin(curves, fastest.labels, fastest.low, fastest.high, not self.fixed_upload)
+        key = (fastest.labels, fastest.low, fastest.high)
+        if key not in self._margins:
+            curves = {**self.one_site_curve, **self.time_curves}
+            self._margins[key] = measure_margin(curves, *key, not self.fixed_upload)
+        return self._margins[key]
+
+    @cached_property
+    def _margins(self) -> dict[tuple[tuple[str, ...], float, float], Margin | None]:
+        """The margins measured so far. The terminal, the page and the tables ask for the same ones."""
+        return {}
 
     @cached_property
     def ranges(self) -> list[FastestRange]:

@@ -23,6 +23,7 @@ from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
 from simdist.runs.replay.core import open_recording
+from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
@@ -167,7 +168,7 @@ def check_workers(run: Path, log: EventLog, conditions: HasTimingConfig) -> None
 def check_roots(run: Path, program: list[StepOps], conditions: HasTimingConfig) -> None:
     """Raise InputError if a recorded collective has a root or process groups outside the mesh of ``conditions``."""
     file, mesh = run / "program.json", conditions.mesh.shape
-    for op in {op for ops in set(program) for wave in ops for op in wave if isinstance(op, CollectiveOp)}:
+    for op in {op for wave, _ in count_waves(program) for op in wave if isinstance(op, CollectiveOp)}:
         if op.root >= mesh.size(op.axis):
             raise InputError(
                 f"{file} is damaged (root: got {op.root} for {mesh.size(op.axis)} {op.axis}); run the scenario again"

@@ -75,6 +75,7 @@ class RunSimulator:
         self._known_offer = offers_one_bucket
         #: Returns the timing settings under which a run is shown.
         self.read_settings = cache(read_shown_config)
+        self._overridden: dict[tuple[Run, str], Conditions] = {}
         self._keys: dict[Run, Hashable] = {}
         self._steps: dict[Hashable, RepeatedSteps] = {}
         self._link_use: dict[Hashable, LinkUse] = {}
@@ -89,7 +90,7 @@ class RunSimulator:
 
     def has_buckets(self, run: Run, changes: Mapping[str, Any] = {}) -> bool:
         """Return whether a run sends in several buckets under overrides."""
-        settings = override(self.read_settings(run), changes)
+        settings = self._override(run, changes)
         return isinstance(settings.overlap, Dataflow) and settings.overlap.buckets > 1 and settings.mesh.replicas > 1
 
     def choose_buckets(self, run: Run, changes: Mapping[str, Any]) -> dict[str, int]:
@@ -168,7 +169,7 @@ class RunSimulator:
 
     def retime(self, run: Run, changes: Mapping[str, Any]) -> Run:
         """Return the run under overrides of its network or overlap, at each bandwidth that it has."""
-        settings = override(self.read_settings(run), changes)
+        settings = self._override(run, changes)
         sections = {name: settings.to_dict()[name] for name in {key.partition(".")[0] for key in changes}}
         return self.add_bandwidths(self.apply_changes(run, changes, sections), [*list_bandwidths(run)])
 
@@ -178,7 +179,7 @@ class RunSimulator:
             return LinkUse()
         try:
             recording = self._read_steps(run)
-            settings = override(self.read_settings(run), changes)
+            settings = self._override(run, changes)
         except InputError:
             return LinkUse()
         key = (recording, repr(settings.overlap), settings.network.parallel_connections)
@@ -197,13 +198,20 @@ class RunSimulator:
             added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample))
         return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
 
+    def _override(self, run: Run, changes: Mapping[str, Any]) -> Conditions:
+        """Return a run's settings under overrides. Validating them can take as long as a simulation with shortcuts."""
+        key = (run, repr(dict(changes)))
+        if key not in self._overridden:
+            self._overridden[key] = override(self.read_settings(run), changes)
+        return self._overridden[key]
+
     def _simulate(self, run: Run, changes: Mapping[str, Any]) -> _Times:
         return self._replay(run, {**changes, **self.choose_buckets(run, changes)})
 
     def _replay(self, run: Run, changes: Mapping[str, Any]) -> _Times:
         recording = self.load_recording(run)
         with reject_time_overflow(run.path):
-            settings = override(self.read_settings(run), changes)
+            settings = self._override(run, changes)
             key = (recording, repr(settings))  # settings may contain unhashable lists
             if key not in self._times:
                 self._times[key] = self._recordings[recording](settings)
