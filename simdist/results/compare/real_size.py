@@ -15,11 +15,12 @@ from simdist.results.compare.carried_over import CarriedOver
 from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
-from simdist.results.compare.labels import group_by_reason, join_labels, quote_label, rate_label
+from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
 from simdist.results.compare.margins import Margin, export_range, measure_margin
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
-from simdist.units import format_count
+from simdist.results.summary_tables.base import TIE_TOLERANCE
+from simdist.units import SECONDS_PER_DAY, format_count, format_days
 
 #: The budget for which times are shown if the user gave none.
 DEFAULT_TOKENS = 100e9
@@ -279,15 +280,34 @@ class RealSizeComparison:
         choice = self.choices[label]
         return f"{quote_label(choice.method)} on one site alone" if choice.is_one_site else quote_label(label)
 
+    def describe_own_link(self) -> str:
+        """Return a sentence on what is fastest at the cluster's own bandwidth, and how long it and the next take."""
+        rate = self.bandwidth
+        seconds = {label: float(interpolate_seconds(curve, [rate])[0]) for label, curve in self.time_curves.items()}
+        order = sorted(seconds, key=seconds.__getitem__)
+        leaders = [label for label in order if seconds[label] <= (1 + TIE_TOLERANCE) * seconds[order[0]]]
+
+        def describe_time(label: str) -> str:
+            bound = "at most " if self.get_multiplier(label).bound == "upper" else ""
+            return bound + format_days(seconds[label] / SECONDS_PER_DAY)
+
+        names = join_words([*map(self._name, leaders)])
+        verb = "tie" if len(leaders) > 1 else "is fastest"
+        is_certain = any(one.range.low <= rate <= one.range.high and one.decider is None for one in self.outcomes)
+        condition = "" if is_certain else ", if the token multipliers hold"
+        text = f"At {rate_label(rate)}, {names} {verb} for {self.model}{condition}: {describe_time(order[0])}"
+        if rivals := order[len(leaders) :]:
+            text += f", against {describe_time(rivals[0])} for {self._name(rivals[0])}"
+        return f"{text}."
+
     @property
     def conclusion(self) -> str:
         """The verdict as lines of text."""
         width = max(len(one.range.span) for one in self.outcomes)
         rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
-        return "\n".join(
-            filter(None, [*self.condition_notes, lead, *rows, self.batch_note, self.extrapolation, BAND_NOTE])
-        )
+        verdict = [self.describe_own_link(), lead, *rows, self.batch_note]
+        return "\n".join(filter(None, [*self.condition_notes, *verdict, self.extrapolation, BAND_NOTE]))
 
     def __repr__(self) -> str:
         return self.conclusion

@@ -67,6 +67,29 @@ def test_a_method_on_one_site_shares_its_multiplier():
     assert comparison.ranges[0].high == pytest.approx(1e9)
 
 
+@pytest.mark.parametrize(
+    ("bandwidth", "expected"),
+    [
+        (1e8, "At 100 Mbit/s, B on one site alone is fastest for model: 100s, against 9.17 minutes for B."),
+        (1e10, "At 10 Gbit/s, B is fastest for model: 55s, against 100s for B on one site alone."),
+        (1e9, "At 1 Gbit/s, B and B on one site alone tie for model: 100s, against 16.7 minutes for A."),
+    ],
+)
+def test_the_conclusion_begins_with_the_fastest_on_the_own_link(bandwidth, expected):
+    comparison = build({"A": (9, 1e9), "B": (1, 1e9)}, {"A": BASELINE, "B": TokenMultiplier(0.5)}, {"B": 2})
+    assert replace(comparison, bandwidth=bandwidth).conclusion.splitlines()[0] == expected
+
+
+def test_the_fastest_on_the_own_link_is_qualified_only_where_the_bands_do_not_decide():
+    multipliers = {"A": BASELINE, "B": TokenMultiplier(0.5)}
+    comparison = build({"A": (1, 1e9), "B": (1.5, 0)}, multipliers)
+    assert list_verdicts(comparison) == [("B", None), ("B", "A")]
+    assert " if " not in replace(comparison, bandwidth=1e8).describe_own_link()
+    assert " if " in replace(comparison, bandwidth=1e11).describe_own_link()
+    upper = replace(comparison, multipliers=multipliers | {"B": TokenMultiplier(0.5, bound="upper", limit=0.5)})
+    assert "at most 75s, against 3.33 minutes" in upper.describe_own_link()
+
+
 def test_the_deciding_multiplier_is_stated_with_the_measured_one():
     measured = TokenMultiplier(1.24, source="budgets")
     comparison = build({"A": (1.3, 0), "B": (1, 0)}, {"A": BASELINE, "B": measured})
