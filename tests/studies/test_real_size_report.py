@@ -154,6 +154,7 @@ def test_the_command_loads_a_users_class_only_with_trust(call, folder, compariso
     assert Path(result["figure"]).parents[1] == Path(result["report"]).parent == folder / MODEL
     page = Path(result["report"]).read_text()
     assert all(one.range.span in page for one in comparison.outcomes)
+    assert comparison.describe_own_link() in page
     assert "Mine" in Path("tables/real_size.csv").read_text()
     assert len(simdist.load(folder)) == 12
 

@@ -23,6 +23,7 @@ from simdist.results.summary_tables.base import (
     Cell,
     Table,
     build_quantity_cell,
+    format_column,
     format_short,
 )
 from simdist.units import SECONDS_PER_DAY, format_count
@@ -30,24 +31,31 @@ from simdist.units import SECONDS_PER_DAY, format_count
 FIGURE = "time_vs_bandwidth"
 #: The multiples of the cluster's bandwidth at which the table gives times.
 _TABLE_FACTORS = (0.1, 1.0, 10.0)
+#: The table's title gives the unit of its times.
+_PLAIN_SCALES = ((1.0, ""),)
 
 
 def build_real_size_table(comparison: RealSizeComparison) -> Table:
     """Tabulate each choice's multiplier, band and bytes, and its days at three bandwidths."""
     rates = [factor * comparison.bandwidth for factor in _TABLE_FACTORS]
+    days = {}
+    for label in comparison.choices:
+        curve = comparison.scale_times(label, comparison.get_multiplier(label).shown / SECONDS_PER_DAY)
+        days[label] = interpolate_seconds(curve, rates).tolist()
+    columns = [format_column(column, _PLAIN_SCALES) for column in zip(*days.values(), strict=True)]
     rows: list[list[Cell | str]] = []
-    for label, choice in comparison.choices.items():
+    for (label, choice), *texts in zip(comparison.choices.items(), *columns, strict=True):
         multiplier = comparison.get_multiplier(label)
         is_bound = math.isinf(multiplier.value)
         low, high = multiplier.band
         band = "–" if multiplier.is_baseline else f"from {low:.2f}" if is_bound else f"{low:.2f} to {high:.2f}"
-        curve = comparison.scale_times(label, multiplier.shown / SECONDS_PER_DAY)
         sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
-        days = [
-            Cell(sign + format_short(one), None if sign else one) for one in interpolate_seconds(curve, rates).tolist()
+        times = [
+            Cell(sign + text.strip(), None if sign else one, exported=sign + format_short(one))
+            for text, one in zip(texts, days[label], strict=True)
         ]
         factor = Cell(multiplier.text, None if sign else multiplier.value)
-        rows.append([label, factor, Cell(band), build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES), *days])
+        rows.append([label, factor, Cell(band), build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES), *times])
     header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
     title = f"Token multipliers, slow-link bytes per step, and planned days to {comparison.goal}"
     return Table("real_size", title, header, rows)

@@ -60,6 +60,7 @@ def test_the_table_gives_days_and_exports_bounds_only_as_text():
         ["Short", "over 3.00×", "from 0.91", 0, ">150", ">150", ">150"],
         ["Early", "at most 0.50×", "0.45 to 1.10", 0, "≤200", "≤200", "≤200"],
     ]
+    assert [row[-3:] for row in table.texts[:2]] == [["1,001", "101.0", "11.0"], ["204", "24.0", "6.0"]]
 
 
 def test_the_figure_draws_each_method_and_the_fastest_site_within_their_bands():
