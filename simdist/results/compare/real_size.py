@@ -281,7 +281,7 @@ class RealSizeComparison:
         return f"{quote_label(choice.method)} on one site alone" if choice.is_one_site else quote_label(label)
 
     def describe_own_link(self) -> str:
-        """Return a sentence on what is fastest at the cluster's own bandwidth, and how long it and the next take."""
+        """Return a sentence on the two fastest of :attr:`time_curves` at the cluster's own bandwidth and batch."""
         rate = self.bandwidth
         seconds = {label: float(interpolate_seconds(curve, [rate])[0]) for label, curve in self.time_curves.items()}
         order = sorted(seconds, key=seconds.__getitem__)
@@ -295,7 +295,8 @@ class RealSizeComparison:
         verb = "tie" if len(leaders) > 1 else "is fastest"
         is_certain = any(one.range.low <= rate <= one.range.high and one.decider is None for one in self.outcomes)
         condition = "" if is_certain else ", if the token multipliers hold"
-        text = f"At {rate_label(rate)}, {names} {verb} for {self.model}{condition}: {describe_time(order[0])}"
+        place = f"{rate_label(rate)} and {self.batch_text}"
+        text = f"At {place}, {names} {verb} for {self.model}{condition}: {describe_time(order[0])}"
         if rivals := order[len(leaders) :]:
             text += f", against {describe_time(rivals[0])} for {self._name(rivals[0])}"
         return f"{text}."

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from simdist.results.compare.interpolation import interpolate_seconds
+from simdist.results.compare.labels import rate_label
 from simdist.results.compare.real_size import Choice, RealSizeComparison
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import TokenMultiplier
@@ -70,14 +71,15 @@ def test_a_method_on_one_site_shares_its_multiplier():
 @pytest.mark.parametrize(
     ("bandwidth", "expected"),
     [
-        (1e8, "At 100 Mbit/s, B on one site alone is fastest for model: 100s, against 9.17 minutes for B."),
-        (1e10, "At 10 Gbit/s, B is fastest for model: 55s, against 100s for B on one site alone."),
-        (1e9, "At 1 Gbit/s, B and B on one site alone tie for model: 100s, against 16.7 minutes for A."),
+        (1e8, "B on one site alone is fastest for model: 100s, against 9.17 minutes for B."),
+        (1e10, "B is fastest for model: 55s, against 100s for B on one site alone."),
+        (1e9, "B and B on one site alone tie for model: 100s, against 16.7 minutes for A."),
     ],
 )
 def test_the_conclusion_begins_with_the_fastest_on_the_own_link(bandwidth, expected):
     comparison = build({"A": (9, 1e9), "B": (1, 1e9)}, {"A": BASELINE, "B": TokenMultiplier(0.5)}, {"B": 2})
-    assert replace(comparison, bandwidth=bandwidth).conclusion.splitlines()[0] == expected
+    first_line = replace(comparison, bandwidth=bandwidth).conclusion.splitlines()[0]
+    assert first_line == f"At {rate_label(bandwidth)} and 10 tokens per step, {expected}"
 
 
 def test_the_fastest_on_the_own_link_is_qualified_only_where_the_bands_do_not_decide():
