@@ -1,6 +1,6 @@
 """Temporary folders that are cleaned up even if their owning process is killed.
 
-The owner holds a lock on a marker file in the folder, and the OS releases the lock when the process exits. A folder
+Each owner holds a lock on a marker file in the folder, and the OS releases the lock when the process exits. A folder
 with an unlocked marker is abandoned and is removed the next time simdist starts. A folder without a marker is never
 removed.
 """
@@ -10,6 +10,8 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import socket
+import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -36,6 +38,31 @@ def locked_tempdir(within: Path | None = None) -> Iterator[Path]:
         if (folder / MARKER_FILE).exists():
             _remove(folder)
         os.close(lock)
+
+
+@contextmanager
+def shared_tempdir(name: str) -> Iterator[Path]:
+    """Yield the temporary folder that this user's processes on this machine share under ``name``.
+
+    The first to enter creates it, and the last to exit removes it.
+
+    Raises:
+        OSError: if it cannot be created, or if others could write to it.
+    """
+    root = Path(tempfile.gettempdir())
+    folder = root / f"{PREFIX}{socket.gethostname()}-{os.getuid()}-{name}"
+    lock = None
+    while lock is None:  # another process may be removing the folder
+        folder.mkdir(0o700, exist_ok=True)
+        status = folder.lstat()
+        if (status.st_uid, stat.S_ISDIR(status.st_mode), status.st_mode & 0o077) != (os.getuid(), True, 0):
+            raise PermissionError(f"{folder} is not a private folder of this user")
+        lock = _lock(folder, os.O_CREAT, fcntl.LOCK_SH)
+    try:
+        yield folder
+    finally:
+        os.close(lock)
+        remove_abandoned(root)  # also those of killed actors, on nodes where no command runs
 
 
 def keep_tempdir(folder: Path) -> None:
@@ -73,7 +100,7 @@ def _remove(folder: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _lock(folder: Path, flags: int = 0) -> int | None:
+def _lock(folder: Path, flags: int = 0, mode: int = fcntl.LOCK_EX) -> int | None:
     """Lock a folder's marker file and return its descriptor, or None if it is already locked or missing."""
     file = folder / MARKER_FILE
     try:
@@ -81,7 +108,7 @@ def _lock(folder: Path, flags: int = 0) -> int | None:
     except FileNotFoundError:
         return None
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
         if os.path.samestat(os.fstat(descriptor), os.stat(file)):
             return descriptor
     except OSError as error:

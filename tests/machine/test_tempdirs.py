@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -10,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from simdist.commands.cli import app
-from simdist.machine.tempdirs import MARKER_FILE, PREFIX, keep_tempdir, locked_tempdir, remove_abandoned
+from simdist.machine.tempdirs import MARKER_FILE, PREFIX, keep_tempdir, locked_tempdir, remove_abandoned, shared_tempdir
 
 #: holds a folder in the place that is its argument, says so, and waits to be killed
 HOLD = """
@@ -57,6 +59,33 @@ def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_pa
         owner.kill()
     remove_abandoned(tmp_path)
     assert names(tmp_path) == {f"{PREFIX}results", "other"}
+
+
+def test_a_shared_folder_lasts_until_its_last_user_exits(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with shared_tempdir("run") as folder:
+        with shared_tempdir("run") as same, shared_tempdir("other") as other:
+            assert same == folder != other
+            (same / "file").touch()
+        assert names(tmp_path) == {folder.name}
+        assert names(folder) == {MARKER_FILE, "file"}
+    assert names(tmp_path) == set()
+
+
+@pytest.mark.parametrize("fault", ["writable", "link", "owner"])
+def test_a_shared_folder_that_others_control_is_refused(fault, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    if fault == "owner":
+        other_user = os.getuid() + 1
+        monkeypatch.setattr(os, "getuid", lambda: other_user)
+    folder = tmp_path / f"{PREFIX}{socket.gethostname()}-{os.getuid()}-run"
+    folder.mkdir(0o700)
+    if fault == "writable":
+        folder.chmod(0o770)
+    if fault == "link":
+        folder.symlink_to(folder.rename(tmp_path / "target"))
+    with pytest.raises(PermissionError), shared_tempdir("run"):
+        pass
 
 
 def test_every_command_removes_what_killed_ones_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
