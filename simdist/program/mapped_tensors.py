@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import IO
-from weakref import WeakValueDictionary
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import IO, NamedTuple
+from weakref import WeakValueDictionary, finalize
 
 import torch
 from torch import Tensor
@@ -21,6 +24,42 @@ _RELEASE_SECONDS = 0.01
 _libc = ctypes.PyDLL(None)
 #: The storage of each mapped tensor, by its address.
 _storages: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
+#: The folder of :func:`name_files_in`.
+_folder: ContextVar[Path | None] = ContextVar("folder", default=None)
+
+
+class MappedFile(NamedTuple):
+    """A reference to a mapped tensor for other processes on this machine. ``size`` is that of the file, in bytes."""
+
+    path: str
+    size: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+
+    def map(self) -> Tensor:
+        """Return the tensor, which must not be modified. Raise RuntimeError if its process has freed it."""
+        data = _map_bytes(self.path, self.size, is_writable=False)
+        return data.view(self.dtype).as_strided(self.shape, self.strides, self.offset).detach()
+
+
+def locate_file(x: Tensor) -> MappedFile | None:
+    """Return a reference to ``x`` if it was mapped under :func:`name_files_in`, and otherwise None."""
+    storage = x.untyped_storage()
+    if not (is_mapped(x) and storage.filename and os.path.exists(storage.filename)):
+        return None
+    return MappedFile(storage.filename, storage.nbytes(), x.dtype, tuple(x.shape), x.stride(), int(x.storage_offset()))
+
+
+@contextmanager
+def name_files_in(folder: Path) -> Iterator[None]:
+    """Give the files of new mapped tensors names in ``folder``, each of which lasts until its tensor is freed."""
+    token = _folder.set(folder)
+    try:
+        yield
+    finally:
+        _folder.reset(token)
 
 
 def is_mapped(x: Tensor) -> bool:
@@ -29,7 +68,7 @@ def is_mapped(x: Tensor) -> bool:
 
 
 def map_to_file(x: Tensor) -> Tensor:
-    """Return a copy of ``x`` in an unnamed file, or ``x`` if it is small, not contiguous on the CPU or already mapped.
+    """Return a copy of ``x`` in a file, or ``x`` if it is small, not contiguous on the CPU or already mapped.
 
     It also returns ``x`` if the file cannot be written.
     """
@@ -42,14 +81,25 @@ def map_to_file(x: Tensor) -> Tensor:
 
 def map_written_bytes(write: Callable[[IO[bytes]], object]) -> Tensor | None:
     """Return what ``write(file)`` writes as a mapped uint8 vector, or None if no temporary file can hold it."""
+    folder = _folder.get()
     try:
-        with tempfile.NamedTemporaryFile() as file:
-            # A full disk raises here, whereas a write through the mapping would kill the process.
-            write(file)
-            file.flush()
-            data = torch.from_file(file.name, shared=True, size=file.tell(), dtype=torch.uint8, device="cpu")
+        with ExitStack() as removal:
+            descriptor, path = tempfile.mkstemp(dir=folder)
+            removal.callback(Path(path).unlink, missing_ok=True)
+            with open(descriptor, "wb") as file:
+                # A full disk raises here, whereas a write through the mapping would kill the process.
+                write(file)
+            data = _map_bytes(path, os.path.getsize(path), is_writable=True)
+            if folder is not None:
+                finalize(data.untyped_storage(), removal.pop_all().close)
     except (OSError, RuntimeError):  # torch reports the errors of files as RuntimeError
         return None
+    return data
+
+
+def _map_bytes(path: str, size: int, is_writable: bool) -> Tensor:
+    """Map a file as a uint8 vector. Unless ``is_writable``, changes never reach the file, and may be lost."""
+    data = torch.from_file(path, shared=is_writable, size=size, dtype=torch.uint8, device="cpu")
     storage = data.untyped_storage()
     _storages[storage._cdata] = storage
     return data

@@ -63,31 +63,44 @@ if TYPE_CHECKING:
 
 
 @trap_exit(InputError)
-def build_task(scenario: Scenario, *, hosts_workers: bool | None = None, shares_process: bool = False) -> Task:
+def build_task(
+    scenario: Scenario,
+    *,
+    hosts_workers: bool | None = None,
+    shares_process: bool = False,
+    store_name: str | None = None,
+) -> Task:
     """Validate the scenario and load its model and data.
 
     Runs use :func:`simdist.runs.preparation.prepare_run` instead, which makes the same checks and keeps the timing
     models that it builds along the way.
 
     Args:
-        hosts_workers, shares_process: see :func:`load_task`.
+        hosts_workers, shares_process, store_name: see :func:`load_task`.
 
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
     check_size(scenario, hosts_workers=hosts_workers)
-    task = load_task(scenario, hosts_workers=hosts_workers, shares_process=shares_process)
+    task = load_task(scenario, hosts_workers=hosts_workers, shares_process=shares_process, store_name=store_name)
     check_fits(scenario, task.units)
     return task
 
 
-def load_task(scenario: Scenario, *, hosts_workers: bool | None = None, shares_process: bool = False) -> Task:
+def load_task(
+    scenario: Scenario,
+    *,
+    hosts_workers: bool | None = None,
+    shares_process: bool = False,
+    store_name: str | None = None,
+) -> Task:
     """Set the number of PyTorch threads and load the scenario's model and data, without validating them.
 
     Args:
         hosts_workers: whether workers will train in this process; by default, true unless the engine is ``ray``.
             Otherwise only shapes, costs and hashes are needed, so the model is loaded on the CPU if it runs there.
         shares_process: whether a Ray actor of the run has several workers, which cannot stream a module.
+        store_name: in a Ray actor, the name under which the run's processes on a machine share an offloaded model.
 
     Raises:
         InputError: if the workers' device is needed and this machine lacks it.
@@ -97,7 +110,7 @@ def load_task(scenario: Scenario, *, hosts_workers: bool | None = None, shares_p
         hosts_workers = scenario.engine.name != "ray"
     offloads = scenario.engine.name == "ray" and not (shares_process or find_streaming_obstacle(scenario))
     if hosts_workers:
-        return _load_on_device(scenario, select_device(scenario), offloads)
+        return _load_on_device(scenario, select_device(scenario), offloads, store_name)
     return build_for_actors(scenario, functools.partial(_load_in_driver, scenario, offloads))
 
 
@@ -121,10 +134,10 @@ def select_device(scenario: Scenario) -> torch.device:
     return torch.device(scenario.engine.device)
 
 
-def _load_on_device(scenario: Scenario, device: torch.device, offloads: bool) -> Task:
+def _load_on_device(scenario: Scenario, device: torch.device, offloads: bool, store_name: str | None = None) -> Task:
     with require_determinism(scenario.engine.deterministic):
         initialize_device(device)
-        task = build_workload(scenario, device, offloads)
+        task = build_workload(scenario, device, offloads, store_name)
     partition_task(scenario, task)
     _set_output_dtype(scenario, task)
     return task
@@ -441,7 +454,7 @@ def _job_in_actor(
     scenario = override(inputs.load_scenario(), {"engine.streaming": streams})
     require_determinism(scenario.engine.deterministic)  # for the life of the actor
     inputs.install_tensors(scenario)
-    task = build_task(scenario, hosts_workers=True, shares_process=workers > 1)
+    task = build_task(scenario, hosts_workers=True, shares_process=workers > 1, store_name=inputs.store_name)
     inputs.check(scenario, task)
     # The driver pads stacks if the checkpoint that it resumes has padded ones.
     job = replace(build_job(scenario, task), pads_stacks=pads_stacks)

@@ -28,6 +28,7 @@ from simdist.registry import MAIN, hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.user_state import get_store_name
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_config, get_attached_config
 from simdist.workloads.rng import checksum
@@ -51,6 +52,7 @@ class DriverInputs:
         model: the configuration of the model, if it comes from a stored run.
         tensors: the weights of the modules that a ``module`` workload builds outside its model function.
         initial: checksums of a module's initial parameters, by name.
+        store_name: the name under which the processes of a machine share an offloaded model.
     """
 
     config: PortableConfig
@@ -61,12 +63,13 @@ class DriverInputs:
     model: Mapping[str, Any] | None = None
     tensors: SharedTensors | None = None
     initial: Mapping[str, int] = field(default_factory=dict)
+    store_name: str | None = None
 
     @classmethod
     def from_task(cls, scenario: Scenario, task: Task) -> DriverInputs:
         """Like :meth:`from_scenario`, for processes that must build the same task as the driver has."""
         inputs = cls.from_scenario(scenario, task.data_hash, _captured.get(task) if task.shares_module else None)
-        return replace(inputs, initial=_sample_initial(scenario, task))
+        return replace(inputs, initial=_sample_initial(scenario, task), store_name=get_store_name(task))
 
     @classmethod
     def from_scenario(cls, scenario: Scenario, data: str | None, tensors: SharedTensors | None = None) -> DriverInputs:

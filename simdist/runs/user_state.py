@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from functools import partial
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -11,9 +12,17 @@ from simdist.scenario import Scenario
 from simdist.scenario.stacking import iter_settings
 from simdist.scenario.streaming import get_min_offloaded_bytes
 from simdist.settings import is_built_in
-from simdist.workloads.user_objects.scope import back_up, undo_on_exit
+from simdist.workloads.module_adapter.model_store import ModelStore
+from simdist.workloads.user_objects.scope import back_up, call_on_exit, undo_on_exit
 from simdist.workloads.user_objects.scope import preserve_user_state as preserve_user_state
 from simdist.workloads.workload import Task
+
+_store_names: WeakKeyDictionary[Task, str] = WeakKeyDictionary()
+
+
+def get_store_name(task: Task) -> str:
+    """Return the name of the :class:`ModelStore` for the actors that build ``task`` again."""
+    return (_store_names.get(task) if task.shares_module else None) or ModelStore().name
 
 
 def back_up_components(value: object) -> None:
@@ -21,19 +30,30 @@ def back_up_components(value: object) -> None:
     back_up([part for part in iter_settings(value) if not is_built_in(part)])
 
 
-def build_workload(scenario: Scenario, device: torch.device, offloads: bool = False) -> Task:
+def build_workload(
+    scenario: Scenario, device: torch.device, offloads: bool = False, store_name: str | None = None
+) -> Task:
     """Build a scenario's task, and back up the custom objects that training it may change.
 
-    With ``offloads``, a module that is large enough to be streamed keeps its initial parameters in files.
+    With ``offloads``, a module that is large enough to be streamed keeps its initial parameters in files. Processes
+    with the same ``store_name`` can share those until the current call ends.
     """
     workload = scenario.workload
     build = partial(workload.build, scenario.seed, scenario.torch_dtype, device)
+    store = ModelStore(store_name)
     if offloads:
         from simdist.workloads.module_adapter.offloading import build_offloaded
 
-        build = partial(build_offloaded, build, get_min_offloaded_bytes(scenario))
-    with undo_on_exit(workload) if not is_built_in(workload) else nullcontext():
-        result = [build()]
+        # A custom workload may build several models, or change the one that it has built.
+        shared = store if is_built_in(workload) else None
+        build = partial(build_offloaded, build, get_min_offloaded_bytes(scenario), shared)
+    try:
+        with undo_on_exit(workload) if not is_built_in(workload) else nullcontext():
+            result = [build()]
+    finally:
+        call_on_exit(store.close)
+    if is_built_in(workload) and result[0].shares_module:
+        _store_names[result[0]] = store.name
     if not is_built_in(workload):
         back_up(result)  # the workload may keep its task, or parts of it
     back_up_components(scenario)

@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from operator import itemgetter
 from pathlib import Path
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -20,6 +20,7 @@ from typing_extensions import Self
 
 from simdist.errors import InputError
 from simdist.program.meta_shape_cache import MetaShapeMode
+from simdist.program.objective import Params
 from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
 from simdist.workloads.callables import CallablePath
@@ -44,7 +45,7 @@ from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask
-from simdist.workloads.module_adapter.offloading import prepare_module
+from simdist.workloads.module_adapter.offloading import build_once, prepare_module
 from simdist.workloads.partition import Partition, PartitionSetting
 from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.text_objective import TextObjective
@@ -61,6 +62,15 @@ class _StoredConfig:
     """A snapshot that does not count in comparisons, so that a run's scenario equals the one that started it."""
 
     snapshot: Mapping[str, Any] | None = dataclasses.field(default=None, compare=False)
+
+
+class _PreparedModel(NamedTuple):
+    """A model that is ready for its task, and what was found out about it before it got adapters and placeholders."""
+
+    module: nn.Module
+    objective: TextObjective
+    notes: tuple[str, ...]
+    local: LocalExperts | None
 
 
 @workloads.register("transformers")
@@ -185,27 +195,13 @@ class Transformers(Workload):
     ) -> ModuleTask:
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
             text = save_tokenizer = None
-            module = hugging_face.create_meta_model(self.model, config)
-            if self.pretrained and hugging_face.ties_separate_head(self.model, self.revision, config):
-                hugging_face.untie_head(module)
         else:
             text, save_tokenizer = self._load_data(config, seed, device)
-            with seed_global_rngs(f"{seed}/model"):
-                module = (
-                    hugging_face.load_pretrained(self.model, self.revision, config)
-                    if self.pretrained
-                    else hugging_face.create_model(self.model, config)
-                )
-        objective = TextObjective(module, self.model, self.context)
-        check_module(module, self.model, dtype)
-        model_notes = tuple(self._iter_notes(config, module))
-        if isinstance(text, RecordBatches) and text.is_packed:
-            model_notes += objective.review_packing(module)
-        local = LocalExperts(module, config, experts) if experts > 1 else None
-        if self.lora is not None:
-            task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
-            module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
-        module, offloaded = prepare_module(module, dtype, device, _cast_model)
+        is_packed = isinstance(text, RecordBatches) and text.is_packed
+        prepare = partial(self._prepare_model, config, seed, dtype, device, experts, is_packed)
+        # A constructor registers the outputs that its class can record. Without that, auxiliary losses would be lost.
+        register_classes = partial(hugging_face.create_meta_model, self.model, config)
+        (module, objective, model_notes, local), offloaded = build_once(device.type, prepare, register_classes)
         shapes, notes = review_model(module, local.config if local else config, self.context)
         data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
         data.notes += (*model_notes, *notes)
@@ -229,6 +225,33 @@ class Transformers(Workload):
         if local is not None:
             local.describe(task, module)
         return task
+
+    def _prepare_model(
+        self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int, is_packed: bool
+    ) -> tuple[_PreparedModel, Params | None]:
+        """Return the model on ``device``, and its parameters' values if they are offloaded."""
+        if device.type == "meta":
+            module = hugging_face.create_meta_model(self.model, config)
+            if self.pretrained and hugging_face.ties_separate_head(self.model, self.revision, config):
+                hugging_face.untie_head(module)
+        else:
+            with seed_global_rngs(f"{seed}/model"):
+                module = (
+                    hugging_face.load_pretrained(self.model, self.revision, config)
+                    if self.pretrained
+                    else hugging_face.create_model(self.model, config)
+                )
+        objective = TextObjective(module, self.model, self.context)
+        check_module(module, self.model, dtype)
+        notes = tuple(self._iter_notes(config, module))
+        if is_packed:
+            notes += objective.review_packing(module)
+        local = LocalExperts(module, config, experts) if experts > 1 else None
+        if self.lora is not None:
+            task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
+            module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
+        module, offloaded = prepare_module(module, dtype, device, _cast_model)
+        return _PreparedModel(module, objective, notes, local), offloaded
 
     def _load_data(
         self, config: Any, seed: int, device: torch.device

@@ -19,6 +19,7 @@ from simdist.results.io.recorder import params_sha256
 from simdist.runs import streaming_choice
 from simdist.runs.builders import build_job, build_program, build_task, build_wiring
 from simdist.runs.streaming_choice import enable_streaming, explain_whole_model
+from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.workloads.paging import StreamingError
 from tests.parallelism import streamed_models
@@ -79,14 +80,16 @@ class OwnPrograms(ProgramWrapper):
         return await self._enter(worker)[0].parameters(worker, state)
 
 
-def make_job(scenario):
-    return select_streaming(scenario, build_job(scenario, build_task(scenario)), 1)
+def make_job(scenario, **options):
+    return select_streaming(scenario, build_job(scenario, build_task(scenario, **options)), 1)
 
 
+@preserve_user_state()
 def make_engine(scenario, wrap=lambda program: program):
     jobs = [make_job(scenario)]
     if jobs[0].streams and jobs[0].task.shares_module:
-        jobs += [make_job(scenario) for _ in range(1, scenario.workers)]
+        store_name = get_store_name(jobs[0].task)
+        jobs += [make_job(scenario, hosts_workers=True, store_name=store_name) for _ in range(1, scenario.workers)]
     assert jobs[0].streams == scenario.engine.streaming
     program = wrap(OwnPrograms([build_program(scenario, job) for job in jobs]))
     return LocalEngine.inline(program, scenario.mesh.shape, build_wiring(scenario), scenario.seed)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import ContextVar
 from itertools import pairwise
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
@@ -24,10 +24,13 @@ from simdist.program.mapped_tensors import MIN_MAPPED_BYTES, is_mapped, keep_rel
 from simdist.program.objective import Params
 from simdist.user_frames import LOCATION_PREFIX, describe_error
 from simdist.workloads.module_adapter.checks import move_and_cast
+from simdist.workloads.module_adapter.model_store import ModelStore
 from simdist.workloads.paging import make_placeholder
 from simdist.workloads.user_objects.object_graph import ObjectGraph
 from simdist.workloads.user_objects.object_state import is_dense
 from simdist.workloads.workload import Task
+
+T = TypeVar("T")
 
 #: Keeps transformers' threads from reading all weights ahead.
 _SEQUENTIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -36,8 +39,9 @@ _SEQUENTIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
 class _Construction:
     """Watches the parameters that modules register, and maps them to files once they exceed ``min_bytes`` in all."""
 
-    def __init__(self, min_bytes: int) -> None:
+    def __init__(self, min_bytes: int, store: ModelStore | None) -> None:
         self.min_bytes = min_bytes
+        self.store = store
         self.is_offloaded = False
         self._in_memory: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._mapped_bytes = 0
@@ -60,12 +64,15 @@ class _Construction:
 _construction: ContextVar[_Construction | None] = ContextVar("construction", default=None)
 
 
-def build_offloaded(build: Callable[[], Task], min_bytes: int) -> Task:
+def build_offloaded(build: Callable[[], Task], min_bytes: int, store: ModelStore | None = None) -> Task:
     """Return ``build()``, in which :func:`prepare_module` offloads a module of at least ``min_bytes``.
 
     If the offloaded module fails its trial passes, it is built again in memory, and the task records the reason.
+
+    Args:
+        store: Where :func:`build_once` shares a model with the other processes of the run.
     """
-    construction = _Construction(min_bytes)
+    construction = _Construction(min_bytes, store)
     token = _construction.set(construction)
     try:
         with ExitStack() as context:
@@ -92,6 +99,19 @@ def _describe_failure(error: BaseException) -> str:
     """Return one line with the exception's type and message, and its place in the user's code."""
     message, _, location = describe_error(error.__cause__ or error).partition(LOCATION_PREFIX)
     return " at ".join(text.strip().partition("\n")[0] for text in (message, location) if text)
+
+
+def build_once(
+    key: str, build: Callable[[], tuple[T, Params | None]], before_load: Callable[[], object]
+) -> tuple[T, Params | None]:
+    """Return ``build()``, which ends with :func:`prepare_module`. See :meth:`.ModelStore.load_or_build`."""
+    construction = _construction.get()
+    if construction is None or (store := construction.store) is None:
+        return build()
+    construction.store = None  # a further model would be another one
+    model, values = store.load_or_build(key, build, before_load)
+    construction.is_offloaded = values is not None
+    return model, values
 
 
 def prepare_module(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -56,6 +56,14 @@ def back_up(objects: list[Any]) -> None:
     private = graph.find_private()
     backup = Backup([x for x in select_state(graph, objects) if id(x) not in private])
     _scopes.stack[-1].callback(backup.restore)
+
+
+def call_on_exit(callback: Callable[[], None]) -> None:
+    """Call ``callback`` when the innermost :func:`preserve_user_state` ends, or at once if there is none."""
+    if _scopes.stack:
+        _scopes.stack[-1].callback(callback)
+    else:
+        callback()
 
 
 def undo_on_exit(code: Any) -> AbstractContextManager[None]:
