@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, NamedTuple
-from weakref import WeakValueDictionary, finalize
+from weakref import WeakKeyDictionary, WeakValueDictionary, finalize
 
 import torch
 from torch import Tensor
@@ -24,6 +24,8 @@ _RELEASE_SECONDS = 0.01
 _libc = ctypes.PyDLL(None)
 #: The storage of each mapped tensor, by its address.
 _storages: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
+#: The file of each storage that was mapped under :func:`name_files_in`.
+_paths: WeakKeyDictionary[torch.UntypedStorage, str] = WeakKeyDictionary()
 #: The folder of :func:`name_files_in`.
 _folder: ContextVar[Path | None] = ContextVar("folder", default=None)
 
@@ -46,10 +48,9 @@ class MappedFile(NamedTuple):
 
 def locate_file(x: Tensor) -> MappedFile | None:
     """Return a reference to ``x`` if it was mapped under :func:`name_files_in`, and otherwise None."""
-    storage = x.untyped_storage()
-    if not (is_mapped(x) and storage.filename and os.path.exists(storage.filename)):
+    if not is_mapped(x) or (storage := x.untyped_storage()) not in _paths:
         return None
-    return MappedFile(storage.filename, storage.nbytes(), x.dtype, tuple(x.shape), x.stride(), int(x.storage_offset()))
+    return MappedFile(_paths[storage], storage.nbytes(), x.dtype, tuple(x.shape), x.stride(), int(x.storage_offset()))
 
 
 @contextmanager
@@ -83,18 +84,29 @@ def map_written_bytes(write: Callable[[IO[bytes]], object]) -> Tensor | None:
     """Return what ``write(file)`` writes as a mapped uint8 vector, or None if no temporary file can hold it."""
     folder = _folder.get()
     try:
-        with ExitStack() as removal:
-            descriptor, path = tempfile.mkstemp(dir=folder)
-            removal.callback(Path(path).unlink, missing_ok=True)
-            with open(descriptor, "wb") as file:
-                # A full disk raises here, whereas a write through the mapping would kill the process.
-                write(file)
-            data = _map_bytes(path, os.path.getsize(path), is_writable=True)
-            if folder is not None:
-                finalize(data.untyped_storage(), removal.pop_all().close)
+        if folder is not None:
+            return _map_named_file(write, folder)
+        # The file never has a name, so a process that is killed while it writes leaves nothing behind.
+        with tempfile.TemporaryFile() as file:
+            return _write_and_map(write, file, f"/dev/fd/{file.fileno()}")
     except (OSError, RuntimeError):  # torch reports the errors of files as RuntimeError
         return None
+
+
+def _map_named_file(write: Callable[[IO[bytes]], object], folder: Path) -> Tensor:
+    with ExitStack() as removal, tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
+        removal.callback(Path(file.name).unlink, missing_ok=True)
+        data = _write_and_map(write, file, file.name)
+        _paths[data.untyped_storage()] = file.name
+        finalize(data.untyped_storage(), removal.pop_all().close)
     return data
+
+
+def _write_and_map(write: Callable[[IO[bytes]], object], file: IO[bytes], path: str) -> Tensor:
+    # A full disk raises here, whereas a write through the mapping would kill the process.
+    write(file)
+    file.flush()
+    return _map_bytes(path, os.fstat(file.fileno()).st_size, is_writable=True)
 
 
 def _map_bytes(path: str, size: int, is_writable: bool) -> Tensor:

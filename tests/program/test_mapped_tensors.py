@@ -1,12 +1,21 @@
 """Tensors in temporary files keep their values, and modules are built into such files."""
 
+import errno
 import tempfile
 
 import pytest
 import torch
 from torch import nn
 
-from simdist.program.mapped_tensors import MIN_MAPPED_BYTES, is_mapped, keep_releasing_pages, map_to_file
+from simdist.program.mapped_tensors import (
+    MIN_MAPPED_BYTES,
+    is_mapped,
+    keep_releasing_pages,
+    locate_file,
+    map_to_file,
+    map_written_bytes,
+    name_files_in,
+)
 from simdist.workloads.module_adapter.offloading import build_offloaded, prepare_module
 
 ROWS = MIN_MAPPED_BYTES // 32
@@ -23,6 +32,29 @@ def test_a_mapped_tensor_keeps_its_values_and_later_writes(dtype, tmp_path, monk
     assert not is_mapped(x)
     assert map_to_file(mapped) is mapped
     assert torch.equal(mapped, 2 * x)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_process_that_is_killed_while_it_writes_would_leave_no_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    names = []
+
+    def write(file):
+        file.write(b"abc")
+        names.extend(tmp_path.iterdir())
+
+    data = map_written_bytes(write)
+    assert bytes(data.numpy()) == b"abc"
+    assert not names
+    assert locate_file(data) is None
+
+
+def test_a_named_file_is_removed_if_the_disk_is_full(tmp_path):
+    def write(file):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with name_files_in(tmp_path):
+        assert map_written_bytes(write) is None
     assert not list(tmp_path.iterdir())
 
 
