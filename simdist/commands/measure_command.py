@@ -110,7 +110,7 @@ def _list_notes(entry: Mapping[str, Any]) -> Iterator[str]:
     periods = Window(**entry["window"]).average_periods(entry["measured"]["seconds"])
     if max(periods) > (1 + _NOISY_SPREAD) * min(periods):
         spread = f"{_format_seconds(min(periods))} to {_format_seconds(max(periods))}"
-        yield f"the measured step varies from {spread}; use an idle machine or more --periods"
+        yield f"the measured step varies from {spread}; use an idle machine, or more --periods for a surer median"
     if entry["ranks_per_core"] > 1:
         yield f"the profile includes that {entry['ranks_per_core']:.3g} ranks share a core; --profile-only does not"
         yield "on shared cores, short steps can take twice their prediction; a mesh with a core per rank is a fair test"
