@@ -18,7 +18,7 @@ from tests import sampling
 ROOT = Path(__file__).parents[1]
 RECORDS = ROOT / "build" / "selection"
 #: The quick suite's share of the recorded seconds.
-SHARE = 0.27
+SHARE = 0.19
 #: Tests of the core that take less than this many seconds stay, because they check more than that a line runs.
 CHEAP_SECONDS = 0.4
 CORE = ("optimizers", "linalg", "parallelism", "communication", "timing", "engines", "program", "codecs", "results")
