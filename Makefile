@@ -70,7 +70,7 @@ $(STAMP): $(RUNTIME)
 demo: $(RUNTIME) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
 	@$(BIN)/simdist demo $(if $(DEMO),--out "$(DEMO)") $(ARGS)
 
-test: $(STAMP) ## run the quick test suite (about three minutes on two cores)
+test: $(STAMP) ## run the quick test suite (under five minutes on two cores)
 	$(PYTEST) $(DURATIONS)
 
 test-slow: $(STAMP) ## run the expensive tests, and as many further cases of each test as CI has time for
