@@ -168,6 +168,11 @@ EXAMPLES = {
     "d2bd25c4": OFTEN_CHANGED | {"scenarios/custom_orth_dion.py": HSDP | ORTH_DION},
     # Two of the four shards own no matrix.
     "11979342": OFTEN_CHANGED | {"scenarios/custom_orth_dion.py": ORTH_DION | {"mesh": {"replicas": 2, "shards": 4}}},
+    "a037bfff": {
+        path: FOURTH_GUIDES[path]
+        for path in FOURTH_GUIDES
+        if Path(path).stem in ("module_task", "custom_schedule", "custom_topology")
+    },
 }
 
 

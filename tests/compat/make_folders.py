@@ -1,6 +1,6 @@
 """Write finished runs, plans and launches to ``folders/`` among a release's fixtures, with the code of that release.
 
-    PYTHONPATH=build/release python tests/compat/make_folders.py build/fixtures/COMMIT
+    PYTHONPATH=$PWD/build/release python tests/compat/make_folders.py build/fixtures/COMMIT
 
 The tests import ``COMMANDS`` to repeat them with the current code. Releases are named by commit, oldest first.
 """
@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
-RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342")
+RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -32,6 +32,20 @@ LARGE = {
     "optimizer": {"name": "sgd", "lr": 0.02},
     "network": {"workers_per_host": 33},
     "engine": {"name": "stacked"},
+}
+MODEL = {**SCENARIO, "workload": {"name": "byte_gpt", "width": 16, "depth": 1, "heads": 2, "context": 8}}
+#: Seven blocks and the root unit fill the eight buckets that ``dataflow`` has by default.
+BUCKETS = {
+    **MODEL,
+    "workload": MODEL["workload"] | {"depth": 7},
+    "mesh": {"replicas": 2},
+    "compute": {"device": "cpu-core"},
+    "overlap": {"policy": "dataflow"},
+}
+#: A sweep whose methods run as real jobs on two ranks.
+JOBS = {
+    "base": MODEL | {"mesh": {"replicas": 2}, "wire": {}},
+    "methods": {"Orth-Dion": {}, "AdamW": {"optimizer": {"name": "adamw", "lr": 0.01}}},
 }
 STUDY = {
     "base": SCENARIO,
@@ -109,13 +123,19 @@ INPUTS = {
         "schedule": {"name": "async_server"},
         "wire": {},
     },
-    "model.yaml": {**SCENARIO, "workload": {"name": "byte_gpt", "width": 16, "depth": 1, "heads": 2, "context": 8}},
+    "model.yaml": MODEL,
+    "buckets.yaml": BUCKETS,
+    "jobs.yaml": JOBS,
 }
 #: Folders that keep a retiming, besides ``run``.
 RETIMED = ("imported", "imported_launch", "shapes", "extended")
 SITES = "--sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms"
 #: The retimings that the sweep ``ranks`` keeps.
 SWEEP_RETIMINGS = ("--over=network.bandwidth=1Mbit/s,100Mbit/s", "--set=overlap.policy=fsdp")
+#: The retimings that the sweep ``buckets`` keeps.
+BUCKET_RETIMINGS = ("--over=network.bandwidth=1Mbit/s,100Mbit/s", "--set=network.latency=30ms")
+#: The files of ``simdist measure``: from real jobs, and with ``--profile-only``.
+MEASURED_FILES = ("measured.yaml", "profile.yaml")
 SMALL_MODEL = "--set=workload.depth=2 --set=workload.vocabulary=512 --set=workload.context=256"
 COMMANDS = {
     "run": "run tiny.yaml --quiet --out=run",
@@ -161,6 +181,21 @@ COMMANDS = {
     "uneven_retiming": "retime uneven --over=network.bandwidth=1Mbit/s,10Mbit/s",
     "large": "run large.yaml --quiet --out=large",
     "large_retiming": "retime large --over=network.bandwidth=1Mbit/s",
+    "buckets": "sweep buckets.yaml --quiet --out=buckets --over=optimizer.rank=2,4",
+    **{f"buckets_retiming_{index}": f"retime buckets {options}" for index, options in enumerate(BUCKET_RETIMINGS)},
+    "measured": "measure jobs.yaml --out=measured.yaml",
+    "profile": "measure jobs.yaml --profile-only --out=profile.yaml",
+    "jobs": "sweep jobs.yaml --quiet --out=jobs",
+    "jobs_retiming": "retime jobs --network=measured.yaml",
+    "measured_plan": "plan jobs/Orth-Dion --network=measured.yaml --out=measured_plan",
+    "profile_plan": "plan jobs/AdamW --network=profile.yaml --out=profile_plan",
+    # Plans save a steady period. In these two, a transfer or a message is in flight when the period begins.
+    "delayed": "plan streaming_diloco.yaml --set=network.bandwidth=10Mbit/s --out=delayed",
+    "unfilled": "plan pipeline.yaml --set=schedule.name=async_pipeline --out=unfilled",
+    "secondary": "run model.yaml --quiet --set=mesh.shards=4 --set=mesh.reshard_after_forward=2 "
+    "--set=network.workers_per_host=2 --out=secondary",
+    "owners": "run tiny.yaml --quiet --set=mesh.shards=4 --set=network.collectives=gloo --out=owners",
+    "scaling": "sweep tiny.yaml --quiet --global-batch=32 --over=mesh.replicas=1,2 --out=scaling",
 }
 #: The first command that a release lacks; it lacks the later ones too.
 FIRST_MISSING = {
@@ -171,6 +206,7 @@ FIRST_MISSING = {
     "f1ff3b83": "dataflow",
     "916efbae": "ladder",
     "d2bd25c4": "uneven",
+    "11979342": "buckets",
 }
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
 TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE, "trace.csv": TRACE}
@@ -185,6 +221,18 @@ def write_inputs(folder):
         shutil.copy(MEASUREMENT_FOLDER / name, folder)
 
 
+def anonymize_machine(machine):
+    machine["host"] |= {"name": "host", "platform": "Linux"}
+    machine["git_revision"] = None
+
+
+def anonymize_measurement(file):
+    from simdist.measurement.result_file import edit_result
+
+    with edit_result(file) as result:
+        anonymize_machine(result["machine"])
+
+
 def anonymize(file, scratch):
     environment = json.loads(file.read_text())
     scenario = file.with_name("scenario.yaml")
@@ -194,8 +242,7 @@ def anonymize(file, scratch):
         scenario.write_text(text.replace(scratch, "."))
         environment["scenario_sha256"] = hash_scenario(read_yaml(scenario))
     for start in (environment, *environment.get("resumed", [])):
-        start["host"] |= {"name": "host", "platform": "Linux"}
-        start["git_revision"] = None
+        anonymize_machine(start)
     for node in environment.get("nodes", []):
         node["name"] = "host"
     file.write_text(json.dumps(environment, indent=1) + "\n")
@@ -221,6 +268,11 @@ def main(fixtures):
         shutil.copytree(scratch, target, ignore=shutil.ignore_patterns(*OMITTED, *INPUTS, *TEXT_INPUTS, *MEASUREMENTS))
     for file in target.rglob("environment.json"):
         anonymize(file, scratch)
+    for file in target.rglob("network.yaml"):  # a retiming stores the path of its profile
+        file.write_text(file.read_text().replace(scratch, "."))
+    for name in MEASURED_FILES:
+        if (target / name).exists():
+            anonymize_measurement(target / name)
 
 
 if __name__ == "__main__":

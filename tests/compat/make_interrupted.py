@@ -2,8 +2,8 @@
 
     PYTHONPATH=build/release:. python tests/compat/make_interrupted.py build/fixtures/COMMIT [CASE ...]
 
-Without cases, this writes every one that the version supports. In the cases for the oldest formats, gradients have no
-noise except on text, so that losses do not depend on how a version draws batches.
+Without cases, this writes every one that the version supports, except ``CONTINUED_RUNS``. In the cases for the oldest
+formats, gradients have no noise except on text, so that losses do not depend on how a version draws batches.
 """
 
 import importlib
@@ -11,7 +11,7 @@ import json
 import shutil
 import signal
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from unittest.mock import patch
 
@@ -19,7 +19,8 @@ import pandas as pd
 
 import simdist
 from simdist.errors import InputError
-from tests.compat.make_folders import LARGE, SCHEDULE_RUNS, anonymize
+from tests.compat.archives import locate_fixtures
+from tests.compat.make_folders import BUCKETS, LARGE, SCHEDULE_RUNS, anonymize
 
 INTERRUPT_AT = 3
 TOTALS = ("steps", "sent_bytes_total", "simulated_seconds")
@@ -130,6 +131,10 @@ UNSENT_PADDING_RUNS = {
     },
     "padded-stacked": PADDED_RUNS["padded-hsdp"] | {"engine": {"name": "stacked"}},
 }
+#: Since release 0.8.0, the same scenarios store no padding, so that the shards' states differ in size.
+UNPADDED_RUNS = {f"un{name}": settings for name, settings in UNSENT_PADDING_RUNS.items()}
+#: Interrupted runs of an earlier release, which a later one continues for a step. They keep settings of the former.
+CONTINUED_RUNS = {"continued-large": "11979342/large", "continued-padded": "11979342/padded-hsdp"}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -157,6 +162,8 @@ CASES = {
     "zero1-recipe": RECIPE | {"mesh": {"replicas": 2, "shards": 2, "sharding": "optimizer"}},
     "ray-dataflow": RAY_DATAFLOW,
     "large": LARGE,
+    "buckets": {key: BUCKETS[key] for key in ("optimizer", "compute", "overlap")}
+    | {"workload": BASE["workload"] | {"matrices": 7}},
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "sparseloco": {"schedule": {"name": "sparseloco", "every": 2}},
@@ -165,6 +172,7 @@ CASES = {
     "async_server": {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
     **{f"noisy-{name}": scenario for name, scenario in SCHEDULE_RUNS.items()},
     **UNSENT_PADDING_RUNS,
+    **UNPADDED_RUNS,
 }
 
 
@@ -179,27 +187,16 @@ def clean_folder(folder):
         (folder / name).unlink(missing_ok=True)
 
 
-def write_case(folder, settings):
-    """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``.
-
-    ``totals.json`` has that run's bytes and simulated time.
-    """
+@contextmanager
+def interrupt_after(step):
+    """Press Ctrl-C once the run inside this block has recorded ``step``."""
     from simdist.results.recorder import Recorder  # its path in the releases
 
-    nested = Path(simdist.__file__).with_name("runs").is_dir()
-    run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
-    scenario = simdist.Scenario.from_dict({**BASE, **settings})
-    losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
-    totals = json.loads((folder / "summary.json").read_text())
-    if folder.name in UNSENT_PADDING_RUNS:
-        clean_folder(folder)
-        shutil.copytree(folder, folder.parents[1] / "finished" / folder.name)
-    shutil.rmtree(folder)
     record_step = Recorder.step
 
     def interrupt(recorder, row):
         record_step(recorder, row)
-        if row["step"] == INTERRUPT_AT:
+        if row["step"] == step:
             signal.raise_signal(signal.SIGINT)
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -208,14 +205,44 @@ def write_case(folder, settings):
         patch("sys.argv", ["make_interrupted.py"]),
         suppress(KeyboardInterrupt),
     ):
+        yield
+
+
+def write_case(folder, settings):
+    """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``.
+
+    ``totals.json`` has that run's bytes and simulated time.
+    """
+    nested = Path(simdist.__file__).with_name("runs").is_dir()
+    run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
+    scenario = simdist.Scenario.from_dict({**BASE, **settings})
+    losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
+    totals = json.loads((folder / "summary.json").read_text())
+    if folder.name in UNSENT_PADDING_RUNS | UNPADDED_RUNS:
+        clean_folder(folder)
+        shutil.copytree(folder, folder.parents[1] / "finished" / folder.name)
+    shutil.rmtree(folder)
+    with interrupt_after(INTERRUPT_AT):
         run(scenario, folder, False)
     (folder / "losses.json").write_text(json.dumps(losses) + "\n")
     (folder / "totals.json").write_text(json.dumps({key: totals[key] for key in TOTALS}) + "\n")
     clean_folder(folder)
 
 
+def continue_case(folder, source):
+    """Resume a copy of an earlier release's interrupted run, and interrupt it again after one step."""
+    release, _, name = source.partition("/")
+    shutil.copytree(locate_fixtures(release) / "interrupted" / name, folder)
+    with interrupt_after(INTERRUPT_AT + 1):
+        simdist.resume(folder, progress=False)
+    clean_folder(folder)
+
+
 def main(fixtures, *names):
     for name in names or CASES:
+        if name in CONTINUED_RUNS:
+            continue_case(Path(fixtures, "interrupted", name), CONTINUED_RUNS[name])
+            continue
         try:
             write_case(Path(fixtures, "interrupted", name), CASES[name])
         except InputError as error:

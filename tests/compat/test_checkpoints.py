@@ -7,6 +7,7 @@ import shutil
 import pandas as pd
 import pytest
 
+import simdist
 from simdist import Scenario
 from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
@@ -15,12 +16,12 @@ from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
-from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
+from tests.compat.make_interrupted import BASE, CASES, CONTINUED_RUNS, INTERRUPT_AT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
 
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
-LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342")
+LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -73,6 +74,17 @@ def test_resume_continues_from_saved_state(case, tmp_path):
     assert after[:INTERRUPT_AT] == before
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["buckets", "large", *CONTINUED_RUNS])
+def test_resume_reaches_the_released_bytes_and_time(name, tmp_path):
+    run = simdist.resume(copy_run(f"a037bfff/{name}", tmp_path), progress=False)
+    assert list(run.steps.train_loss) == pytest.approx(read_json(run.folder / "losses.json"), rel=1e-5)
+    totals = read_json(run.folder / "totals.json")
+    [retimed] = run.retime(bandwidth="1Gbit/s")
+    for summary in (run.summary, retimed.summary):
+        assert {key: summary[key] for key in totals} == pytest.approx(totals, rel=1e-9)
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("case", "changes"),
@@ -80,6 +92,7 @@ def test_resume_continues_from_saved_state(case, tmp_path):
         ("b096ffa/dion-ddp", {"mesh.replicas": 1, "accumulate": 2}),
         ("b096ffa/module-adamw", {"mesh.replicas": 2, "workload.batch": 1}),
         ("2577bf4/orth_dion-fsdp", {"mesh.replicas": 2, "mesh.shards": 1}),
+        pytest.param("a037bfff/orth_dion-fsdp", {"mesh.replicas": 2, "mesh.shards": 1}, marks=pytest.mark.slow),
     ],
 )
 def test_resume_on_another_mesh(case, changes, tmp_path):

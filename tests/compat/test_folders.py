@@ -19,6 +19,7 @@ from simdist.runs.reruns import keep_stored_speeds
 from simdist.scenario.overrides import override
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
+    BUCKET_RETIMINGS,
     COMMANDS,
     RELEASES,
     RETIMED,
@@ -32,7 +33,7 @@ from tests.runs import resumed_runs
 
 call = resumed_runs.call
 REVISIONS = {release: revision for revision, release in enumerate(RELEASES, start=1)}
-FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5, "d2bd25c4": 5, "11979342": 6}
+FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5, "d2bd25c4": 5, "11979342": 6, "a037bfff": 7}
 #: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
 CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for release in REVISIONS}
 CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 4]}
@@ -40,7 +41,8 @@ CORRECTED_DEFAULTS |= {release: {} for release in RELEASES[5:]}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 #: Other tests open these kinds for every release, so CI reports on them for fewer.
 REPORTED_FOR = dict.fromkeys(SCHEDULE_RUNS, ("57853e25",))
-REPORTED_FOR |= {"study": ("2592e72", "11979342"), "sweep": ("b096ffa", "02774dd4", "11979342"), "ranks": ("11979342",)}
+REPORTED_FOR |= {"study": ("2592e72", "a037bfff"), "sweep": ("b096ffa", "02774dd4", "a037bfff"), "ranks": ("a037bfff",)}
+REPORTED_FOR["buckets"] = ()  # its report takes ten seconds
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
@@ -55,6 +57,7 @@ since_fifth_release = pytest.mark.parametrize("release", RELEASES[4:])
 since_sixth_release = pytest.mark.parametrize("release", RELEASES[5:])
 since_seventh_release = pytest.mark.parametrize("release", RELEASES[6:])
 since_eighth_release = pytest.mark.parametrize("release", RELEASES[7:])
+since_ninth_release = pytest.mark.parametrize("release", RELEASES[8:])
 
 
 @pytest.fixture
@@ -169,6 +172,67 @@ def test_retiming_repeats_the_stored_times_of_unequal_chunks_and_owners(cli):
 
 
 @pytest.mark.slow
+@since_ninth_release
+@pytest.mark.parametrize("kind", ["secondary", "owners", "large"])
+def test_retiming_repeats_the_stored_times_of_secondary_shards_owners_and_equal_chunks(cli, kind):
+    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
+    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
+
+
+@pytest.mark.slow
+@since_ninth_release
+@pytest.mark.parametrize(("kind", "bandwidth"), [("delayed", "10Mbit/s"), ("unfilled", "1Gbit/s")])
+def test_saved_period_is_retimed_and_planned_again_in_its_steady_state(cli, kind, bandwidth):
+    assert json.loads(Path(kind, "program.json").read_text())["cycle"]
+    cli(f"retime {kind} --over=network.bandwidth={bandwidth} --out=new")
+    [retimed] = Path("new").glob("bandwidth=*")
+    assert_same_timing(retimed, Path(kind))
+    stored = json.loads(Path(kind, "plan.json").read_text())
+    [plan] = cli(f"plan {kind}")["plans"].values()
+    assert plan["step_seconds"] == pytest.approx(stored["step_seconds"], rel=1e-9)
+
+
+@pytest.mark.slow
+@since_ninth_release
+def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, release):
+    stored = locate_fixtures(release) / "folders"
+    retimings = list(Path("buckets").glob("*/retimed/*"))
+    assert len(retimings) == 6
+    for folder in retimings:
+        shutil.rmtree(folder)
+    for options in (*BUCKET_RETIMINGS, "--over=network.bandwidth=1Gbit/s"):
+        cli(f"retime buckets {options}")
+    for folder in retimings:
+        assert_same_timing(folder, stored / folder)
+    for run in simdist.load("buckets"):
+        assert_same_timing(run.folder / "retimed/bandwidth=1Gbit-s", run.folder)
+        assert run.scenario.overlap.buckets == 8
+        # Fewer buckets would be faster, so a retiming that chose their number would fail above.
+        for buckets in (1, 7):
+            [fewer] = run.retime({"overlap.buckets": buckets})
+            assert fewer.summary["simulated_seconds"] < run.summary["simulated_seconds"]
+
+
+@pytest.mark.slow
+@since_ninth_release
+def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
+    before = snapshot("buckets", "rank=*/**/*")
+    cli(COMMANDS["buckets"])
+    assert snapshot("buckets", "rank=*/**/*") == before
+    cli("run buckets/rank=2 --quiet --out=new")
+    assert_same_timing(Path("new"), Path("buckets/rank=2"))
+
+
+@pytest.mark.slow
+@since_ninth_release
+def test_extended_sweep_keeps_its_global_batch(cli):
+    before = snapshot("scaling", "replicas=*/*")
+    cli("sweep scaling --quiet --over=mesh.replicas=1,2,4 --out=scaling")
+    assert before.items() < snapshot("scaling").items()
+    assert [run.summary["global_batch"] for run in simdist.load("scaling")] == [32] * 3
+
+
+@pytest.mark.slow
 @since_fifth_release
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
     stored = locate_fixtures(release) / "folders"
@@ -208,7 +272,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|11979342)"])
+@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|a037bfff)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
@@ -252,7 +316,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
 
 @pytest.mark.slow
 @each_release
-@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "11979342"])
+@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "a037bfff"])
 @pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
 def test_repeat_and_extend_sweep(cli, release, source):
     before = snapshot("sweep", "seed=*/*")
@@ -394,6 +458,7 @@ def rename_methods():
         ("916efbae", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("d2bd25c4", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("11979342", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("a037bfff", ["Orth-Dion", "Orth-Dion (momentum)"]),
     ],
 )
 def test_repeat_and_extend_study(cli, labels):

@@ -1,6 +1,7 @@
-"""Runs of releases 0.6.0 and 0.7.0 with fewer same-shaped matrices than shards open and resume.
+"""Runs of releases 0.6.0 to 0.8.0 with fewer same-shaped matrices than shards open and resume.
 
-Both stored the zero matrices that pad a stack, and 0.6.0 also counted their bytes. Stored steps must keep their bytes.
+The first two stored the zero matrices that pad a stack, and 0.6.0 also counted their bytes. Stored steps must keep
+their bytes.
 """
 
 import json
@@ -13,7 +14,7 @@ from safetensors.torch import load_file
 
 import simdist
 from tests.compat.archives import locate_fixtures
-from tests.compat.make_interrupted import BASE, PADDED_RUNS, UNSENT_PADDING_RUNS
+from tests.compat.make_interrupted import BASE, PADDED_RUNS, UNPADDED_RUNS, UNSENT_PADDING_RUNS
 from tests.compat.test_checkpoints import copy_run, read_files, read_json
 from tests.runs import resumed_runs
 
@@ -60,14 +61,26 @@ def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tm
     assert_resumes_to_the_uninterrupted_results(name, tmp_path, {"engine": {"name": "inline"}})
 
 
+def assert_resumes_to_the_released_bytes_and_time(name, parent, release):
+    settings = {"engine": {"name": "inline"}} if name.endswith("-ray") else {}
+    run = assert_resumes_to_the_uninterrupted_results(name, parent, settings, release)
+    released = read_json(locate_fixtures(release) / "finished" / name / "summary.json")
+    assert run.summary["ledger_sha256"] == released["ledger_sha256"]
+    assert run.summary["simulated_seconds"] == pytest.approx(released["simulated_seconds"], rel=1e-9)
+
+
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", UNSENT_PADDING_RUNS)
 def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(name, tmp_path):
-    settings = {"engine": {"name": "inline"}} if name == "padded-ray" else {}
-    run = assert_resumes_to_the_uninterrupted_results(name, tmp_path, settings, "11979342")
-    released = read_json(locate_fixtures("11979342") / "finished" / name / "summary.json")
-    assert run.summary["ledger_sha256"] == released["ledger_sha256"]
-    assert run.summary["simulated_seconds"] == pytest.approx(released["simulated_seconds"], rel=1e-9)
+    assert_resumes_to_the_released_bytes_and_time(name, tmp_path, "11979342")
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", UNPADDED_RUNS)
+def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, tmp_path):
+    manifest = next(locate_fixtures("a037bfff").glob(f"interrupted/{name}/checkpoints/*/manifest.json"))
+    assert read_json(manifest)["format"] == 6
+    assert_resumes_to_the_released_bytes_and_time(name, tmp_path, "a037bfff")
 
 
 @pytest.mark.slow

@@ -6,10 +6,11 @@ import simdist
 from tests.compat.test_checkpoints import copy_run, read_files, read_json
 
 CHECKPOINT = "checkpoints/step-00000005"
+FORMATS = {"916efbae": 5, "d2bd25c4": 5, "11979342": 5, "a037bfff": 6}
 
 # Revision 9 warns for every module. These tests show that this one keeps its results.
 pytestmark = [
-    pytest.mark.parametrize("release", ["916efbae", "d2bd25c4", "11979342"]),
+    pytest.mark.parametrize("release", FORMATS),
     pytest.mark.filterwarnings("ignore:Resumed under another numerics revision"),
 ]
 
@@ -19,9 +20,9 @@ def folder(release, tmp_path):
     return copy_run(f"{release}/ray-dataflow", tmp_path)
 
 
-def test_actors_have_their_own_files_and_share_the_large_tensors(folder):
+def test_actors_have_their_own_files_and_share_the_large_tensors(folder, release):
     manifest = read_json(folder / CHECKPOINT / "manifest.json")
-    assert manifest["format"] == 5
+    assert manifest["format"] == FORMATS[release]
     assert manifest["workers"] == [[0, 2], [2, 4]]
     first, second = ({name for _, name in parts} for parts in manifest["parts"])
     assert first == second != set()

@@ -60,7 +60,7 @@ def test_resume_keeps_the_former_model(case, tmp_path):
     torch.testing.assert_close(simdist.load(swept).parameters, simdist.load(resumed).parameters, rtol=0, atol=0)
 
 
-@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "11979342"])
+@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "a037bfff"])
 @pytest.mark.parametrize("case", FOLDER_RUNS)
 def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     run = copy_run(case, tmp_path)
