@@ -1,0 +1,56 @@
+"""The files of ``simdist measure`` from each release since 0.8.0 give the times that they gave there."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from simdist.files.yaml_io import parse_yaml
+from tests.compat import test_folders
+from tests.compat.archives import locate_fixtures
+from tests.compat.make_folders import COMMANDS, JOBS
+from tests.compat.test_folders import assert_same_timing, since_ninth_release
+
+call = test_folders.call
+cli = test_folders.cli
+pytestmark = since_ninth_release
+
+
+def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
+    retimings = list(Path("jobs").glob("*/retimed/*"))
+    assert len(retimings) == len(JOBS["methods"])
+    for folder in retimings:
+        shutil.rmtree(folder)
+    cli(COMMANDS["jobs_retiming"])
+    for folder in retimings:
+        assert_same_timing(folder, locate_fixtures(release) / "folders" / folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", JOBS["methods"])
+def test_retiming_gives_the_step_that_the_file_predicts(cli, method):
+    entry = parse_yaml(Path("measured.yaml").read_text(), "measured.yaml")["methods"][method]
+    overrides = " ".join(f"--set={key}={value}" for key, value in entry["overrides"].items())
+    cli(f"run jobs/{method} --quiet {overrides} --out=new")
+    cli("retime new --network=measured.yaml")
+    [file] = Path("new/retimed").glob("*/summary.json")
+    summary = json.loads(file.read_text())
+    assert summary["simulated_seconds"] / summary["steps"] == pytest.approx(
+        entry["predicted"]["step_seconds"], rel=1e-9
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["measured_plan", "profile_plan"])
+def test_new_and_saved_plans_with_the_file_have_the_released_times(cli, kind):
+    stored = json.loads(Path(kind, "plan.json").read_text())
+    for command in (COMMANDS[kind].replace("--out=", "--out=new_"), f"plan {kind}"):
+        [plan] = cli(command)["plans"].values()
+        for key in ("step_seconds", "compute_seconds", "exposed_comm_seconds", "busy_seconds"):
+            assert plan[key] == pytest.approx(stored[key], rel=1e-9), key
+
+
+@pytest.mark.slow
+def test_report_takes_the_file(cli):
+    assert Path(cli("report jobs --network=measured.yaml")["report"]).is_file()
