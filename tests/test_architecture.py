@@ -82,9 +82,6 @@ PACKAGES = {
     # Settings
     "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
     "engines results files machine",
-    # Training scripts
-    "optim": "program codecs aggregation optimizers workloads parallelism schedules engines results scenario "
-    "files machine",
     # Settings from measurements
     "calibration": "communication network timing scenario results files",
     # Runs
@@ -95,6 +92,8 @@ PACKAGES = {
     "runs files machine",
     "launcher": "program codecs workloads communication network timing engines ray scenario results runs tracking "
     "files machine",
+    "optim": "program codecs aggregation optimizers workloads parallelism schedules timing engines results scenario "
+    "planner files machine",
     "measurement": "program codecs workloads parallelism schedules communication timing engines scenario results optim "
     "calibration runs planner files machine",
     # Interfaces

@@ -151,7 +151,8 @@ INTERNAL_MEMBERS = {
     "ReductionContext": "full_shape placement",
     "Registry": "declare_lazily has_name find_name",
     "Rule": "tensor_form steps_in_place begin_in_place",
-    "RunEstimate": "recorded_steps",
+    "Dataflow": "max_buckets",
+    "RunEstimate": "recorded_steps bucket_summary",
     "Scenario": "effective_accumulate_sync",
     "Task": "expert_split label_counter streaming_obstacle shares_module read_initial page_params "
     "estimate_activation_bytes",

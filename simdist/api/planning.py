@@ -9,23 +9,22 @@ from typing import TYPE_CHECKING, Any, overload
 
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
-from simdist.planner import ranking
+from simdist.planner import core, ranking
 from simdist.planner.core import RunEstimate
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.measured_speed import calibrate_plan
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.notes import list_baseline_notes, list_plan_notes
-from simdist.planner.overlap_choice import plan_with_best_overlap
 from simdist.planner.setup_text import describe_exchange
 from simdist.results.compare.comparison import compare
+from simdist.results.io.taken_buckets import describe_buckets
 from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.overrides import has_default_overlap
 from simdist.studies.real_size import weigh_ranking
 
 if TYPE_CHECKING:
@@ -135,12 +134,14 @@ def plan(
     if out is not None:
         raise InputError(f"out: got {str(out)!r} without losses; expected losses=FILE, or `simdist plan --out`")
     scenario = _get_only_scenario(model, points)
-    estimate = plan_with_best_overlap(scenario)
+    estimate = core.plan(scenario)
     (notes,) = list_plan_notes([estimate], given)
     _print_unused(notes)
     has_default_hop = is_bare_model(model) and scenario.mesh.one_hop and not {"mesh", "mesh.one_hop"} & given
-    if has_default_hop or has_default_overlap(scenario):
-        notes.append(f"the replicas are planned with {describe_exchange(estimate.scenario)}")
+    if has_default_hop or estimate.bucket_summary:
+        notes.append(f"the replicas are planned with {describe_exchange(scenario)}")
+    if buckets := describe_buckets(estimate.bucket_summary):
+        notes.append(f"overlap.buckets=auto took {buckets}")
     return replace_lazily(estimate, notes=tuple(notes))
 
 

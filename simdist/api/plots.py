@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -12,7 +12,7 @@ from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.io.run_reader import Run, align_runs
-from simdist.runs.retime.alignment import align_gpu_times
+from simdist.runs.retime.alignment import align_conditions
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.studies.comparison import build_comparison
 
@@ -32,6 +32,7 @@ class Plots:
         runs: the labeled run records.
         folders: the folders of the original training runs, which also contain their retimings.
         compare_at: returns a report's comparison of the runs at a target. Defaults to that of ``folders``.
+        given: the timing keys that the user has retimed, which equal conditions do not change.
     """
 
     def __init__(
@@ -39,18 +40,19 @@ class Plots:
         runs: Sequence[Run],
         folders: Sequence[Path],
         compare_at: Callable[[float | str | None], Comparison] | None = None,
+        given: Collection[str] = (),
     ) -> None:
+        self._given = given
         self._runs = runs
         self._compare_at = compare_at or partial(build_comparison, folders)
 
     @cached_property
     def comparison(self) -> Comparison:
-        """The runs grouped by training method, each with the simulated times of the network it was configured with."""
+        """The runs grouped by training method, on their own networks and under the equal conditions of a report."""
+        runs = [replace(run, retimed=()) for run in align_runs(self._runs)]
         with block_scenario_imports():
-            runs, alignment = align_gpu_times(
-                [replace(run, retimed=()) for run in align_runs(self._runs)], RunSimulator()
-            )
-        return replace(compare_runs(runs), alignment=alignment)
+            runs, alignment, link_use = align_conditions(runs, RunSimulator(), self._given)
+        return replace(compare_runs(runs), alignment=alignment, link_use=link_use)
 
     def loss_vs_steps(self, ax: Axes | None = None) -> Axes:
         """Plot loss against steps."""

@@ -277,7 +277,8 @@ class Study(Sequence[Run]):
         and methods that tie have a row each. ``lead`` is its largest speedup in the range over the next best,
         ``runner_up``. The ``challenger`` would win the range with ``byte_factor`` times fewer bytes. Runs of several
         sizes or rungs are concluded separately, and a column ``rung`` names them. ``range`` gives the limits with their
-        units, and ``note`` says whose losses one site alone borrows.
+        units, ``note`` says whose losses one site alone borrows, and ``missed`` names the methods that do not reach the
+        target.
 
         Args:
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
@@ -337,7 +338,7 @@ class Study(Sequence[Run]):
         from simdist.api.plots import Plots
 
         records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._identifiers, strict=True)]
-        return Plots(records, self.folders, self._compare_at)
+        return Plots(records, self.folders, self._compare_at, self[0]._given)
 
     def retime(self, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
         """Simulate the timing of all runs under other networks, without training. See :func:`simdist.retime`."""
@@ -422,7 +423,9 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     over = {key: list(value) if isinstance(value, list | tuple) else [value] for key, value in given.items()}
     retimed = []
     for run in selected:
-        [folder] = find_finished_runs(run._training_folder)
+        # In a study, a run that diverged keeps its place, so that a comparison can name it.
+        is_kept = run.record.diverged and len(selected) > 1
+        [folder] = [run._training_folder] if is_kept else find_finished_runs(run._training_folder)
         with block_scenario_imports([to_plain_data(over, KINDS), run.record.scenario if run._trusted else None]):
             retimed += [_load_retimed(run, place, over) for place in retime_run(folder, over, sites=placement).folders]
     return Study(retimed)

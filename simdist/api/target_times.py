@@ -12,9 +12,10 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.assumptions import split_request
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.fastest_ranges import FastestRange
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import list_labels, rate_label
 from simdist.results.compare.loss_metrics import time_to_loss
 from simdist.results.compare.margins import Margin, export_margin
+from simdist.results.compare.missed_targets import list_misses
 from simdist.results.compare.rungs import split_rungs
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import list_winners
@@ -71,16 +72,19 @@ def _list_target_times(
 def tabulate_fastest(comparison: Comparison) -> DataFrame:
     """Return the table of :meth:`simdist.Study.fastest`."""
     columns = ["from", "to", "method", "target", *Margin._fields, *(["rung"] if comparison.rungs else [])]
-    return frame_from_rows(export_by_rung(comparison, _list_fastest)).reindex(columns=[*columns, "range", "note"])
+    return frame_from_rows(export_by_rung(comparison, _list_fastest)).reindex(
+        columns=[*columns, "range", "note", "missed"]
+    )
 
 
 def _list_fastest(comparison: Comparison) -> list[dict[str, Any]]:
     target = _check_comparison(comparison).target
     borrowed = f"losses of {comparison.one_site.method} across sites" if comparison.one_site else ""
+    missed = list_labels(list_misses(comparison))
     return [
         {"from": fastest.low, "to": fastest.high, "method": label, "target": float(target.value)}
         | export_margin(comparison.measure_margin(fastest))
-        | {"range": _format_range(fastest), "note": borrowed if fastest.is_one_site else ""}
+        | {"range": _format_range(fastest), "note": borrowed if fastest.is_one_site else "", "missed": missed}
         for fastest in list_winners(comparison)
         for label in fastest.labels
     ]
@@ -96,6 +100,6 @@ def _check_comparison(comparison: Comparison) -> Comparison:
     """Raise InputError if there is no target, and warn of what a report's headline would say about the conditions."""
     if not comparison.target.exists:
         raise InputError(f"got no target ({comparison.target.rule}); expected runs with losses, and target=LOSS")
-    for sentence in comparison.condition_notes:
+    for sentence in filter(None, [*comparison.condition_notes, comparison.bucket_caveat]):
         warn_caller(sentence, UserWarning)
     return comparison

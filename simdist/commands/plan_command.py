@@ -38,21 +38,20 @@ from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_plan_notes
-from simdist.planner.overlap_choice import list_overlap_changes
 from simdist.planner.remedies import find_remedy
-from simdist.planner.setup_text import describe_overlap
 from simdist.planner.site_selection import SubsetPlan, has_unequal_sites, plan_best_site, plan_best_subset
 from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.results.io.taken_buckets import describe_buckets
 from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.reruns import keep_planned_overlap
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
-from simdist.scenario.overrides import override
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
 
@@ -120,6 +119,8 @@ def plan_command(
         from simdist.commands.plan_losses import import_command
 
         return import_command(points, out, tokens)
+    if out is not None and len(points) > 1:
+        points = {name: keep_planned_overlap(scenario, out / name) for name, scenario in points.items()}
     # A saved plan has the times that `simdist retime` gives it, to the bit.
     simulators = SimulatorCache(shortcuts=out is None)
     plan_point = _make_estimator(points, simulators)
@@ -152,8 +153,8 @@ def plan_command(
     for title, (name, estimate) in zip(titles, plans.items(), strict=True):
         first, *details = summarize_plan(estimate, remedies[name], tokens, fit)
         details += describe_batch_split(estimate)
-        if estimate.scenario.overlap != points[name].overlap:
-            details.append(f"Overlap: {describe_overlap(estimate.scenario)}, which is faster here than the default.")
+        if buckets := describe_buckets(estimate.bucket_summary):
+            details.append(f"Buckets: {buckets}, chosen by overlap.buckets=auto.")
         details += describe_unhelpful_sites(estimate.scenario, subset, layout.names if layout else (), tokens)
         print(f"{title}: {first}", *details, sep="\n  ")
     if any(remedies[name] and estimate.memory.fits() for name, estimate in plans.items()):
@@ -315,8 +316,7 @@ def _check_folder(folder: Path, scenario: Scenario) -> None:
     if is_vacant(folder):
         return
     file = folder / "scenario.yaml"
-    texts = [override(scenario, changes).to_yaml() for changes in ({}, *list_overlap_changes(scenario))]
-    if detect_folder_kind(folder) != "plan" or file.read_text(encoding="utf-8") not in texts:
+    if detect_folder_kind(folder) != "plan" or file.read_text(encoding="utf-8") != scenario.to_yaml():
         raise InputError(
             f"--out: got {str(folder)!r}, which contains something other than this point's plan; choose another "
             "--out, or delete the folder"
@@ -363,6 +363,7 @@ def write_plan(planned: RunEstimate, folder: Path) -> None:
             "sent_bytes_per_worker_per_step": sent / workers / planned.steps,
             "params_sha256": None,
             "ledger_sha256": planned.ledger.sha256(),
+            **planned.bucket_summary,
             "peak_rss_bytes": None,
         },
     )

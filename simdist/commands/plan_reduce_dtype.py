@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds
+from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
 from simdist.planner.lazy_fields import replace_lazily
-from simdist.planner.overlap_choice import plan_with_best_overlap
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
@@ -29,7 +28,7 @@ def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario, SimulatorCache
     already differ in that dtype.
     """
     codecs = {scenario.codecs["grads"] for scenario in scenarios}
-    return plan_with_best_overlap if len(codecs) > 1 else plan_with_both_dtypes
+    return plan if len(codecs) > 1 else plan_with_both_dtypes
 
 
 def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEstimate:
@@ -39,7 +38,7 @@ def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None 
         InputError: see :func:`simdist.planner.core.plan`.
     """
     simulators = simulators or SimulatorCache()
-    planned = plan_with_best_overlap(scenario, simulators)
+    planned = plan(scenario, simulators)
     codec = scenario.codecs["grads"]
     reduces = any(purpose == "grad_reduce" for purpose, _ in planned.sent)
     # Halving the bytes saves at most the exposed time, and doubling them adds at most the total communication time.
@@ -53,9 +52,7 @@ def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None 
     ):
         return planned
     other = HALF_SIZE_CODEC if codec == STANDARD_CODEC else STANDARD_CODEC
-    seconds = estimate_step_seconds(
-        override(scenario, {"wire.grads": other, "overlap": planned.scenario.overlap}), simulators
-    )
+    seconds = estimate_step_seconds(override(scenario, {"wire.grads": other}), simulators)
     return replace_lazily(planned, otherwise=(other, seconds))
 
 

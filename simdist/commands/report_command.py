@@ -146,7 +146,8 @@ def _print_caveats(comparison: Comparison, with_conditions: bool, with_target: b
 
     def list_notes(own: Comparison) -> list[str]:
         omitted = [] if with_target else list_target_caveats(own.shown, own.target)
-        notes = [*(own.condition_notes if with_conditions else ()), *own.notices(), *own.cautions]
+        conditions = filter(None, [*own.condition_notes, own.bucket_caveat]) if with_conditions else ()
+        notes = [*conditions, *own.notices(), *own.cautions]
         return [note for note in notes if note not in omitted]
 
     caveats = list_notes(comparison)
@@ -217,7 +218,8 @@ def _print_scaling_summary(comparison: Comparison) -> None:
     print(f"\nOn {max(sizes):,} workers:")
     _print_experiment(sizes[max(sizes)])
     notes = [note for own in _list_sizes(comparison) for note in own.condition_notes]
-    notes += [race.alignment for race in comparison.rungs.values() or [comparison] if race.alignment]
+    for race in comparison.rungs.values() or [comparison]:
+        notes += filter(None, [race.alignment, race.bucket_caveat])
     print_notes(notes)
 
 

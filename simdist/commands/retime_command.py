@@ -15,6 +15,7 @@ from simdist.machine.progress_bars import show_progress_bars, track
 from simdist.results.compare.labels import join_words
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.results.io.taken_buckets import describe_buckets
 from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, format_column
 from simdist.results.summary_tables.sweep import RowTexts, build_sweep_tables
 from simdist.runs.replay.bottleneck import Bottleneck
@@ -81,6 +82,8 @@ def retime_command(
         steady = retimed[0].rows[0][1].get("steady_steps")
         span = f", for steps {steady['first']} to {steady['last']}" if steady else ""
         print(f"Columns after 'simulated' are per step{span}; bytes are summed over all workers.", flush=True)
+    elif buckets := _bucket_rows(retimed, varied):
+        console.print("", *build_sweep_tables(buckets, console.width))
     # The search takes about as long again, so the table does not wait for it.
     with block_scenario_imports([fixed, varied, trusted]), show_progress_bars():
         if len(retimed) == 1:
@@ -136,7 +139,11 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
             },
         }
         rows.append(({title: value_label(changes[key]) for key, title in titles.items()}, numbers))
-    return _format_columns(rows, sizes=[*links.values(), "slow-link bytes", "total bytes"])
+    formatted = _format_columns(rows, sizes=[*links.values(), "slow-link bytes", "total bytes"])
+    taken = [describe_buckets(summary) for _, summary in retimed.rows]
+    if not any(taken):
+        return formatted
+    return [({**names, "buckets": text or "-"}, cells) for (names, cells), text in zip(formatted, taken, strict=True)]
 
 
 def _format_columns(
@@ -161,6 +168,16 @@ def _rows_by_run(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) 
         }
         rows.append(({"run": result.run.name}, cells))
     return _format_columns(rows)
+
+
+def _bucket_rows(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) -> list[tuple[RowTexts, RowTexts]]:
+    """Return a table row for each run under ``overlap.buckets: auto``, with the number that it took on each network."""
+    rows: list[tuple[RowTexts, RowTexts]] = []
+    for result in retimed:
+        cells = {_name_network(changes, varied) or "buckets": describe_buckets(row) for changes, row in result.rows}
+        if any(cells.values()):
+            rows.append(({"buckets of": result.run.name}, {name: text or "-" for name, text in cells.items()}))
+    return rows
 
 
 def _bottleneck_rows(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) -> list[tuple[RowTexts, RowTexts]]:

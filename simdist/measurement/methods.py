@@ -10,6 +10,7 @@ import torch
 
 from simdist.codecs import Cast
 from simdist.codecs.config import get_cached_codec
+from simdist.optim.automatic_buckets import resolve_buckets, sends_buckets
 from simdist.parallelism.job import Job
 from simdist.planner.step_patterns import combine_patterns, list_method_patterns
 from simdist.scenario import Scenario
@@ -56,6 +57,7 @@ def find_window(scenario: Scenario, job: Job, periods: int) -> Window:
 
 def prepare_scenario(scenario: Scenario, steps: int = 0) -> Scenario:
     """Return the scenario for one process, and long enough that its special last step is not among ``steps``."""
+    scenario, _ = resolve_buckets(scenario)  # on its own network, as in the user's job
     engine = scenario.engine.model_dump(include={"device", "threads", "deterministic"})
     device = {"device": "cpu-core"} if engine["device"] == "cpu" else {}
     changes = {"engine": engine | {"name": "inline"}, "compute": device, "network": {"topology": "star"}}
@@ -67,7 +69,7 @@ def match_job_schedule(scenario: Scenario) -> dict[str, Any]:
     mesh = scenario.mesh
     has_streams = scenario.engine.device == "cuda" and mesh.shards > 1
     syncs_every_step = mesh.replicas > 1 and not scenario.schedule.differs
-    if syncs_every_step and scenario.overlap.overlaps_updates and scenario.clip_grad_norm is None:
+    if sends_buckets(scenario):
         return {} if has_streams or mesh.shards == 1 else {"overlap.prefetch": 0}
     changes: dict[str, Any] = {}
     if scenario.overlap.policy != (policy := "fsdp" if has_streams else "none"):

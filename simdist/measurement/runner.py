@@ -31,6 +31,7 @@ from simdist.measurement.methods import (
 )
 from simdist.measurement.ranks import MethodLoader, Placement, profile_alone, run_rank
 from simdist.measurement.result_file import choose_result_path, edit_result, write_result
+from simdist.optim.automatic_buckets import sends_buckets
 from simdist.results.io.environment import describe_machine
 from simdist.runs.builders import build_engine, build_job, load_task
 from simdist.runs.timing_builders import build_step_simulator
@@ -39,6 +40,7 @@ from simdist.scenario.network_file import read_network_file
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import check_optimizer_fits
 from simdist.timing.lockstep_clock import LockstepClock
+from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, chooses_buckets
 
 #: A lower bound on the memory of a process that trains with torch.
 _RANK_BYTES = 150e6
@@ -96,6 +98,8 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
             for label, entry in result["methods"].items():
                 if "measured" in entry:
                     _compare(entry, override(scenarios[label], settings), simulated[label])
+                    if chooses_buckets(methods[label].overlap) and sends_buckets(methods[label]):
+                        entry["overrides"][BUCKETS_KEY] = dict(scenarios[label].overlap)["buckets"]
                 if "network" in result:
                     result["network"] |= _list_resets(methods[label], settings)
     return {"file": str(out), **result}

@@ -6,17 +6,21 @@ import os
 import warnings
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from simdist.codecs import native
 from simdist.errors import InputError
 from simdist.files.import_trust import block_bundled_imports
+from simdist.machine.terminal import print_notice
+from simdist.optim.automatic_buckets import resolve_buckets, sends_buckets
 from simdist.optim.gradient_norms import Clipping
 from simdist.optim.group_settings import ParamGroup
 from simdist.optim.local_updates import LocalUpdateOptimizer, OuterLoop
@@ -53,6 +57,8 @@ def build_optimizer(
     step after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer
     has the methods of :class:`OrthDion`. Evaluate and save the model within ``optimizer.average_replicas()``.
 
+    With ``overlap.buckets: auto``, the job takes and prints the number that a plan of the scenario takes.
+
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
@@ -78,11 +84,15 @@ def build_optimizer(
     """
     if not isinstance(model, nn.Module):
         raise InputError(f"model: got a value of type {type(model).__name__}; expected a torch.nn.Module")
-    if not isinstance(scenario, Scenario):
-        with block_bundled_imports(Path(scenario), trusted=trust):
-            scenario = load_scenario(os.fspath(scenario))
-    original = scenario
-    scenario = override(scenario, settings or {})
+    source = None if isinstance(scenario, Scenario) else Path(scenario)
+    guard = nullcontext if source is None else partial(block_bundled_imports, source, trusted=trust)
+    with guard():
+        original = scenario if isinstance(scenario, Scenario) else load_scenario(os.fspath(scenario))
+    scenario = override(original, settings or {})
+    with guard():  # a plan builds the scenario's model
+        scenario, choice = resolve_buckets(scenario, source)
+    if choice and not (dist.is_initialized() and dist.get_rank()):
+        print_notice(f"simdist: {choice}")
     job = _describe_job(scenario)
     options = {
         "replicas": model if replicas is None else replicas,
@@ -141,8 +151,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
     if type(schedule).program is EveryStep.program:
         if scenario.mesh.replicas == 1:
             return RuleOptimizer(model, job.rule, wire=wire, **options)
-        overlaps = scenario.overlap.overlaps_updates and scenario.clip_grad_norm is None
-        options["buckets"] = getattr(scenario.overlap, "buckets", None) if overlaps else None
+        options["buckets"] = getattr(scenario.overlap, "buckets", None) if sends_buckets(scenario) else None
         return RuleOptimizer(model, job.rule, wire=between_replicas, compression=job.compressions.replicas, **options)
     known_programs = (OuterLoopSchedule.program, LocalSGD.program)
     if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program not in known_programs:

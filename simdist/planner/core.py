@@ -32,6 +32,7 @@ from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.planner.tensor_parallel import list_tensor_parallel_notes
 from simdist.results.io.operation_log import Op, Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
+from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
@@ -42,7 +43,7 @@ from simdist.runs.timing_builders import build_compute, build_link_traffic
 from simdist.scenario import Scenario
 from simdist.scenario.assumed_values import list_assumption_notes
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.shared_results import SharedResults
 from simdist.units import SECONDS_PER_DAY, format_days, format_size, format_time
 from simdist.workloads.workload import Task, Unit
@@ -170,8 +171,13 @@ class RunEstimate:
         return self.ops
 
     @cached_property
-    def _graphs(self) -> dict[StepOps, StepGraph]:
-        """The task graphs that have been built under the scenario's overlap policy. They hold on every network."""
+    def _graphs(self) -> GraphCache:
+        """The task graphs that have been built. They hold on every network."""
+        return GraphCache()
+
+    @cached_property
+    def bucket_summary(self) -> dict[str, Any]:
+        """The summary of the numbers that ``overlap.buckets: auto`` took, which :func:`plan` sets."""
         return {}
 
     @property
@@ -291,6 +297,7 @@ class RunEstimate:
             "step_seconds": self.step_seconds,
             "step_seconds_range": list(self.step_range),
             "step_seconds_with": {f"wire.grads={self.otherwise[0]}": self.otherwise[1]} if self.otherwise else {},
+            **self.bucket_summary,
             "startup": self.startup and self.startup.to_dict(),
             **self.split,
             "compute_utilisation": self.utilisation,
@@ -379,9 +386,14 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         unfused_loss_bytes=unfused,
         startup=Deferred(lambda: _simulate_startup(startup, scenario, simulators)) if startup else None,
     )
-    graphs = simulators.get_shared(scenario).graphs
     return replace_lazily(
-        estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed, _all_ops=ops, _graphs=graphs
+        estimate,
+        _columns=replayed.columns,
+        recorded_steps=recorded,
+        _replayed=replayed,
+        _all_ops=ops,
+        _graphs=simulators.get_shared(scenario).graphs,
+        bucket_summary=summarize_buckets(replayed.buckets),
     )
 
 

@@ -32,6 +32,7 @@ from simdist.scenario.method_profiles import find_work
 from simdist.scenario.overrides import has_default_steps
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 from simdist.workloads.decoder import Decoder
@@ -122,9 +123,9 @@ class SimulatorCache:
         settings = scenario.mesh.shape, scenario.overlap, scenario.network, scenario.compute, find_work(scenario)
         cluster = next((known for known in self._clusters if known.settings == settings), None)
         if cluster is None:
-            # The task graphs of a mesh's steps depend only on the overlap policy.
-            alike = (known.shared.graphs for known in self._clusters if known.settings[:2] == settings[:2])
-            shared = SharedResults(next(alike, {}))
+            # Other meshes have other steps, whose task graphs would only take memory.
+            alike = (known.shared.graphs for known in self._clusters if known.settings[0] == settings[0])
+            shared = SharedResults(next(alike, GraphCache()))
             simulator = build_step_simulator(scenario, shared=shared, shortcuts=self._shortcuts)
             cluster = _Cluster(settings, simulator, shared)
             self._clusters.append(cluster)

@@ -6,84 +6,77 @@ Rows share the model and their untuned settings by construction, and a plan has 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
-from functools import partial
+from collections.abc import Iterable, Mapping
+from typing import Any
 
+from simdist.errors import InputError
 from simdist.network.bottleneck_links import has_windows
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import MemoryFit
-from simdist.planner.overlap_choice import choose_overlap
+from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import change_network, retime_step
 from simdist.planner.site_selection import Planner
 from simdist.results.compare.conditions import BATCH, LAYOUT, Amount, Difference, Rival, find_differences
-from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, may_share_connections, measure_link_use
+from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, count_most_connections, measure_link_use
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
-from simdist.timing.overlap import Overlap
 
 
 class EqualPlanner:
-    """A layout search whose results all have as many connections on the slow links as its first, the baseline.
+    """A layout search whose results have as many connections on the slow links as the method with the most.
 
     A row's settings name its connections only if they change its time on the given link. Its scenario has them in any
-    case, for its times on other links. Unless the user has set the overlap, each row gets its fastest.
+    case, for its times on other links.
 
     Args:
-        given: the dotted keys that the user has set.
+        base, rivals: a scenario, and the overrides of the user's methods. AdamW must be the first to be planned, and
+            no other built-in row has more connections.
 
     Attributes:
         is_limited: whether any row's connections matter on the given link.
     """
 
-    def __init__(self, search: Planner, simulators: SimulatorCache, given: Collection[str]) -> None:
+    def __init__(
+        self, search: Planner, simulators: SimulatorCache, base: Scenario, rivals: Iterable[Mapping[str, Any]]
+    ) -> None:
         self.is_limited = False
         self._search = search
         self._simulators = simulators
-        self._shares = may_share_connections(given)
-        self._target: float | None = None
-        self._chosen_overlaps: list[Overlap] = []
+        self._most = [self._record_link_use(base, settings) for settings in rivals]
+        self._has_baseline = False
 
     def __call__(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         estimate, fit = self._search(scenario)
         use = _measure_link_use(estimate)
-        self._target = self._target or use.connections
-        estimate, fit = self._match_connections(estimate, fit, use)
-        if fit.plan is None or use.overlaps is None:
+        if not self._has_baseline:
+            self._most.append(use)
+            self._has_baseline = True
+        connections = use.match_connections(count_most_connections(self._most))
+        if fit.plan is None or connections is None:
             return estimate, fit
-        changes = choose_overlap(estimate, self._simulators, partial(self._find_connections, estimate))
-        if not changes:
-            return estimate, fit
-        estimate = plan(override(estimate.scenario, changes), self._simulators)
-        self._chosen_overlaps.append(estimate.scenario.overlap)
-        fit = fit._replace(settings={**fit.settings, **changes}, plan=estimate)
-        return self._match_connections(estimate, fit, _measure_link_use(estimate))
-
-    def _find_connections(self, estimate: RunEstimate, scenario: Scenario) -> dict[str, float]:
-        """Return the override that gives an estimate the baseline's connections under the overlap of ``scenario``."""
-        if not self._shares or not has_windows(scenario.network, scenario.workers):
-            return {}
-        graphs = self._simulators.get_shared(scenario).graphs
-        use = measure_link_use(estimate.ops, scenario.overlap, scenario.network, graphs)
-        return use.match_connections(self._target or 0.0)
-
-    def _match_connections(self, estimate: RunEstimate, fit: MemoryFit, use: LinkUse) -> tuple[RunEstimate, MemoryFit]:
-        if fit.plan is None or not (changes := use.match_connections(self._target or 0.0)):
-            return estimate, fit
-        shared = change_network(estimate.scenario, parallel_connections=changes[CONNECTIONS_KEY])
+        shared = change_network(estimate.scenario, parallel_connections=connections)
         seconds = estimate.step_seconds
         if has_windows(shared.network, shared.workers):
             seconds = retime_step(estimate, shared, self._simulators.get_shared(shared))
-        matters = not math.isclose(seconds, estimate.step_seconds, rel_tol=TIE_TOLERANCE)
-        self.is_limited |= matters
-        if not self._shares:
+        matters = not math.isclose(seconds, estimate.step_seconds)
+        self.is_limited |= not math.isclose(seconds, estimate.step_seconds, rel_tol=TIE_TOLERANCE)
+        if scenario.network.parallel_connections is not None:  # the user's own
             return estimate, fit
         if not matters:
             estimate = replace_lazily(estimate, scenario=shared)
             return estimate, fit._replace(plan=estimate)
         estimate = plan(shared, self._simulators)
-        return estimate, fit._replace(settings={**fit.settings, **changes}, plan=estimate)
+        return estimate, fit._replace(settings={**fit.settings, CONNECTIONS_KEY: connections}, plan=estimate)
+
+    def _record_link_use(self, base: Scenario, settings: Mapping[str, Any]) -> LinkUse:
+        try:
+            scenario = vary_scenario(base, settings)
+            _, steps = self._simulators.record(scenario, self._simulators.get_task(scenario))
+        except InputError:  # its row reports the error
+            return LinkUse()
+        graphs = self._simulators.get_shared(scenario).graphs
+        return measure_link_use(steps.recording.busiest_ops, scenario.overlap, scenario.network, graphs)
 
     def find_differences(self, plans: Mapping[str, RunEstimate], baseline: RunEstimate) -> list[Difference]:
         """Return the conditions that differ between the plans of this search, which are given by label."""
@@ -91,8 +84,6 @@ class EqualPlanner:
         rivals = {}
         for label, estimate in plans.items():
             use = _measure_link_use(estimate)
-            if estimate.scenario.overlap in self._chosen_overlaps:  # sending later is no handicap if it is faster
-                use = use._replace(overlaps=None)
             facts = (use if self.is_limited else LinkUse(use.overlaps)).list_facts()
             facts[BATCH] = {f"{estimate.counted[1]} per step": Amount(estimate.global_batch)}
             mesh = estimate.scenario.mesh

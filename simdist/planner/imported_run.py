@@ -23,6 +23,7 @@ from simdist.results.io.recorder import Recorder, write_diagnostics, write_json
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.retimed_tables import write_step_columns
 from simdist.results.io.schemas import Column
+from simdist.results.io.taken_buckets import select_buckets
 from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.replay_result import ReplayResult
 from simdist.scenario import Scenario, Sweep
@@ -59,6 +60,7 @@ class ImportedRun:
             "step_seconds": self.summary["simulated_seconds"] / self.summary["steps"],
             "bottleneck_bytes_per_step": self.summary["bottleneck_bytes_per_step"],
             "sent_bytes_per_worker": self.summary["sent_bytes_per_worker_per_step"],
+            **select_buckets(self.summary),
             "memory": self.recorded.memory.to_dict(),
         }
 

@@ -233,13 +233,16 @@ def estimate_memory(
 
 
 def count_added_groups(scenario: Scenario) -> int:
-    """Return the number of process groups that ``simdist.optim`` creates to send buckets during the backward pass."""
+    """Return the number of process groups that ``simdist.optim`` creates to send buckets during the backward pass.
+
+    ``auto`` counts as its largest number, so that whether a layout fits does not depend on the link.
+    """
     overlap = scenario.overlap
     if not isinstance(overlap, Dataflow) or 1 in (overlap.buckets, scenario.mesh.replicas):
         return 0
     if scenario.schedule.differs or scenario.clip_grad_norm is not None:
         return 0
-    between_replicas = min(overlap.communicators or overlap.buckets, overlap.buckets)
+    between_replicas = min(overlap.communicators or overlap.max_buckets, overlap.max_buckets)
     # Under HSDP, the groups of the shards and of all workers are copied once.
     return between_replicas + (2 if scenario.mesh.shards > 1 else 0)
 

@@ -19,9 +19,9 @@ from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys, merge_overrides
-from simdist.scenario.overrides import INTRA_SERVER_KEYS, mark_default_overlap, mark_default_steps, override
+from simdist.scenario.overrides import INTRA_SERVER_KEYS, mark_default_steps, override
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, PCIE, devices
-from simdist.timing.overlap import Dataflow
+from simdist.timing.overlap.dataflow import AUTO, Dataflow
 
 #: Keys whose values are shown without a ``key=`` prefix.
 _UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
@@ -91,8 +91,6 @@ def build_plan_scenarios(
         else:
             scenario = vary_scenario(sweep.base, first)
         completed = add_defaults(scenario, overrides) if add_defaults else scenario
-        if isinstance(completed.overlap, Dataflow) and completed.overlap != scenario.overlap:
-            completed = mark_default_overlap(completed)
         scenarios[name] = override(completed, last)
     return scenarios
 
@@ -140,7 +138,7 @@ def select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any
         return {}
     changes: dict[str, Any] = {}
     if not POLICY_KEYS & set(given):
-        changes["overlap"] = Dataflow(**scenario.overlap.model_dump(exclude={"policy"}))
+        changes["overlap"] = Dataflow(**{"buckets": AUTO, **scenario.overlap.model_dump(exclude={"policy"})})
     if scenario.mesh.replicas == 2 and not {"mesh", "mesh.one_hop"} & set(given) and is_one_hop_faster(scenario):
         changes["mesh.one_hop"] = True
     return changes

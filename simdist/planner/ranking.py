@@ -247,7 +247,8 @@ def rank_methods(
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     search = LayoutSearch(base, given, simulators)
-    planner = EqualPlanner(search.plan_shared, simulators, given)
+    own = build_own_candidate(scenario, given)
+    planner = EqualPlanner(search.plan_shared, simulators, scenario, [own.settings])
     rows: list[RankedMethod] = []
     analyses = ForkedBatches[_Analysis]()
     left_out: dict[str, str] = {}
@@ -278,7 +279,7 @@ def rank_methods(
             search.start_shared(vary_scenario(base, candidate.settings))
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
-    for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(scenario, given)):
+    for candidate in (*(one for one in others if not one.is_large_batch), own):
         # Rows without a key need their own layout search, during which the others can be analyzed.
         if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
             load_kernel_ahead(_REPLAYS_PER_PLAN)

@@ -80,8 +80,8 @@ def compare_plans(
         raise InputError(f"tokens: got {tokens!r}; expected a positive number, such as 20e9")
     base = vary_scenario(override(cluster, select_precision(cluster, given)), BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
-    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
-    baseline, _ = planner(base)  # as in a ranking, AdamW's connections are those that all methods get
+    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, base, methods.values())
+    baseline, _ = planner(base)
     bandwidth, _ = find_slow_link(base)
     has_slow_links = bool(plan(base, simulators).bottleneck_bytes_per_step) or base.network.has_own_links
     choices: dict[str, Choice] = {}

@@ -8,14 +8,15 @@ from typing import Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import scale_rates
+from simdist.planner import core
 from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.memory_fit import change_plan
 from simdist.planner.model_scenarios import select_schedule
-from simdist.planner.overlap_choice import plan_with_best_overlap
 from simdist.registry import format_call, parse_call
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.scenario.timing_config import resize_shards
+from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW
 from simdist.units import format_rate
 
 #: A remedy must raise the throughput by at least this factor.
@@ -46,7 +47,7 @@ def find_remedy(plan: RunEstimate, simulators: SimulatorCache | None = None) -> 
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
-                changed = plan_with_best_overlap(change_plan(plan.scenario, settings), simulators)
+                changed = core.plan(change_plan(plan.scenario, settings), simulators)
         except InputError:  # the change does not apply to this method or model
             continue
         speedup = plan.step_seconds / changed.step_seconds * changed.scenario.accumulate / plan.scenario.accumulate
@@ -95,7 +96,7 @@ def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
         replicated = mesh.model_copy(update={"replicas": mesh.replicas * groups})
         schedule = select_schedule(scenario.model_copy(update={"mesh": replicated}), ())
         if schedule.pop("overlap", None) and scenario.overlap.policy == "fsdp":
-            schedule["overlap.policy"] = "dataflow"
+            schedule |= AUTO_DATAFLOW
         yield sizes | schedule
         if shards not in (1, mesh.shape.secondary_shards):
             yield {"mesh.reshard_after_forward": shards}

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from simdist.communication.ledger import describe_padding_share
 from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
+from simdist.results.io.taken_buckets import describe_buckets
 from simdist.units import format_size, format_time
 
 LOADING = "loading the model and data"
@@ -138,6 +139,8 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
         table.add_row("privacy", _describe_privacy(privacy))
     table.add_row("simulated time", format_time(summary["simulated_seconds"]))
     table.add_row("per step", _split(summary, stages) + ("; compression time excluded" if free else ""))
+    if buckets := describe_buckets(summary):
+        table.add_row("buckets", f"{buckets}, chosen by overlap.buckets=auto")
     table.add_row("wall time", format_time(summary["wall_seconds"]))
     if (slow := summary.get("bottleneck_bytes_per_step")) is not None:
         table.add_row("slow-link bytes", f"{format_size(slow)} per step, all workers")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from simdist.compat.compute_settings import LATEST_GPU_FIT
-from simdist.compat.former_timing import find_former_timing
+from simdist.compat.former_timing import PLANNED_OVERLAPS, find_former_timing
 from simdist.compat.padded_runs import find_former_padding
 from simdist.compat.scenario_comparison import predates_software
 from simdist.compat.scenarios import infer_release
@@ -20,6 +20,7 @@ from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_i
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.timing.compute.uncertainty import read_speed_settings
+from simdist.timing.overlap.bucket_choice import chooses_buckets
 
 #: The versions that had no ``compute.software``.
 _VERSIONS_WITHOUT_SOFTWARE = ("0.1.", "0.2.", "0.3.")
@@ -70,6 +71,15 @@ def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], Non
                 notify(f"note: {folder} is from an earlier release, so new runs also have compute.fit={stored.fit}")
                 return override(base, {"compute.fit": stored.fit})
     return base
+
+
+def keep_planned_overlap(scenario: Scenario, folder: Path) -> Scenario:
+    """Return a plan's scenario with the overlap that an earlier release chose for it, if ``folder`` has that plan."""
+    if not (chooses_buckets(scenario.overlap) and detect_folder_kind(folder) == "plan"):
+        return scenario
+    stored = read_yaml(folder / "scenario.yaml")
+    former = (override(scenario, changes) for changes in PLANNED_OVERLAPS)
+    return next((one for one in former if one.to_dict()["overlap"] == stored.get("overlap")), scenario)
 
 
 def keep_stored_padding(scenario: Scenario, source: str | Path) -> Scenario:

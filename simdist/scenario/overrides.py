@@ -154,8 +154,6 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         changed = override(changed, {"compute.tf32": "tf32" in changed.compute.sheet.peaks})
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
-    if has_default_overlap(scenario) and all(key.partition(".")[0] != "overlap" for key in changes):
-        changed = mark_default_overlap(changed)
     return keep_attached_config(scenario, changed)
 
 
@@ -175,18 +173,6 @@ def mark_default_steps(scenario: S) -> S:
     """Return a copy whose plans choose their own steps, until ``steps`` is overridden."""
     marked = copy(scenario)
     cast("Scenario", marked)._has_default_steps = True
-    return marked
-
-
-def has_default_overlap(scenario: Scenario | Conditions) -> bool:
-    """Return whether a plan of this scenario chooses its own overlap."""
-    return getattr(scenario, "_has_default_overlap", False)
-
-
-def mark_default_overlap(scenario: S) -> S:
-    """Return a copy whose plans choose their own overlap, until one of its settings is overridden."""
-    marked = copy(scenario)
-    cast("Scenario", marked)._has_default_overlap = True
     return marked
 
 

@@ -150,8 +150,6 @@ class Scenario(Settings):
 
     #: Whether ``simdist plan`` chooses the number of steps. Overriding ``steps`` clears this, and training ignores it.
     _has_default_steps: bool = False
-    #: Whether a plan may replace the overlap by a faster one. Overriding any of its settings clears this.
-    _has_default_overlap: bool = False
 
     _upgrade = model_validator(mode="before")(pin_release_behavior)
 

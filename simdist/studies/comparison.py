@@ -23,6 +23,7 @@ from simdist.results.reporting.experiment_summary import describe_latency
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.alternatives import list_alternatives
+from simdist.runs.retime.bucket_costs import note_costly_buckets
 from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import read_shown_config
 from simdist.runs.retime.link_map import add_link_map
@@ -73,7 +74,7 @@ def build_comparison(
             return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
-        comparison = add_folder_context(compare_retimings(first), roots)
+        comparison = note_costly_buckets(add_folder_context(compare_retimings(first), roots))
         if not explained:
             return comparison
         if count_choices(comparison) < 2:
@@ -85,7 +86,7 @@ def build_comparison(
             asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
         usual = [
             one
-            for one in list_alternatives(comparison, kept)
+            for one in list_alternatives(comparison)
             if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
         ]
         return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
@@ -103,7 +104,7 @@ def build_comparison(
             title: {workers: refine_size(size) for workers, size in sizes.items()}
             for title, sizes in whole.by_workers.items()
         }
-        whole = add_link_map(whole, kept) if explained else whole
+        whole = add_link_map(whole) if explained else whole
     return replace(whole, by_workers=by_workers) if by_workers else whole
 
 

@@ -56,9 +56,14 @@ class ExposedTimeTracker:
 
 
 class LockstepClock:
-    """Clock that adds up the simulated durations of training steps in which all workers run the same operations."""
+    """Clock that adds up the simulated durations of training steps in which all workers run the same operations.
+
+    Attributes:
+        buckets: by step, from 1, the number that ``overlap.buckets: auto`` took, if it took one.
+    """
 
     def __init__(self, simulator: StepSimulator) -> None:
+        self.buckets: dict[int, int] = {}
         self._simulator = simulator
         self._start = 0.0
         self._now = 0.0
@@ -100,6 +105,8 @@ class LockstepClock:
                 self._simulator.is_stationary and timing.lag_after == self._lag and timing.in_flight == self._in_flight
             )
             self._steady = (ops, timing) if repeats else None
+        if buckets := self._simulator.choose_buckets(ops):
+            self.buckets[self._number] = buckets
         start = self._start
         before = self._now
         self._now = start + timing.duration

@@ -107,29 +107,24 @@ class RepeatingSimulator(StepSimulator):
         self._short: dict[int, tuple[StepOps, ShortStep | None]] = {}
         self._latest: tuple[StepTiming, int, StepTiming | None] | None = None
 
-    def plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
+    def _list_plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
         if (short := self._shorten(step)) is None:
-            return super().plans(step)
-        plans = super().plans(short.ops)
+            return super()._list_plans(step)
+        plans = super()._list_plans(short.ops)
         start = _count_collective_ops(short.ops[: short.repeated.start])
         stop = _count_collective_ops(short.ops[: short.repeated.stop])
         return plans[:stop] + plans[start:stop] * short.omitted + plans[stop:]
 
-    def simulate(
-        self,
-        step: StepOps,
-        lag: tuple[float, ...] | None = None,
-        number: int = 1,
-        clock: float = 0.0,
-        in_flight: tuple[InFlight, ...] = (),
+    def _simulate(
+        self, step: StepOps, lag: tuple[float, ...] | None, number: int, clock: float, in_flight: tuple[InFlight, ...]
     ) -> StepTiming:
         short = self._shorten(step)
         if short is None or in_flight:
-            return super().simulate(step, lag, number, clock, in_flight)
-        timing = super().simulate(short.ops, lag, number, clock)
+            return super()._simulate(step, lag, number, clock, in_flight)
+        timing = super()._simulate(short.ops, lag, number, clock, ())
         if self._latest is None or self._latest[0] is not timing or self._latest[1] != short.omitted:
             self._latest = timing, short.omitted, _extend(timing, self._look_up(short.ops).costs, short)
-        return self._latest[2] or super().simulate(step, lag, number, clock)
+        return self._latest[2] or super()._simulate(step, lag, number, clock, ())
 
     def _evaluate_step(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
         # Sections come first, because most of them are cached.

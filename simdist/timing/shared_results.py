@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import LedgerEntry
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.graph.section_cache import SectionCache
-from simdist.timing.graph.tasks import StepGraph
 
 
 @dataclass(frozen=True)
@@ -20,6 +19,6 @@ class SharedResults:
         sections: the times of the parts of steps, for simulations with shortcuts.
     """
 
-    graphs: dict[StepOps, StepGraph] = field(default_factory=dict)
+    graphs: GraphCache = field(default_factory=GraphCache)
     link_bytes: dict[frozenset[int], dict[tuple[object, ...], tuple[LedgerEntry, int]]] = field(default_factory=dict)
     sections: SectionCache = field(default_factory=SectionCache)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from statistics import fmean
@@ -39,6 +40,7 @@ from simdist.timing.graph.task_durations import TimedGraph, time_tasks
 from simdist.timing.graph.tasks import GraphTask, StepGraph, count_collectives
 from simdist.timing.graph.uniform_closed_form import is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
+from simdist.timing.overlap.bucket_choice import choose_buckets, chooses_buckets, fix_buckets
 from simdist.timing.shared_results import SharedResults
 
 Interval: TypeAlias = "tuple[float, float]"
@@ -195,6 +197,10 @@ class StepSimulator:
         self._timings = BoundedCache[tuple[object, ...], StepTiming](self._MAX_CACHED)
         self._replica_size = network.workers // mesh[0]
         self._independent: dict[_PreparedStep, bool] = {}
+        #: Under ``overlap.buckets: auto``, each step's number, and the latest step with its number.
+        self._buckets: dict[StepOps, int | None] = {}
+        self._last_buckets: tuple[StepOps, int | None] | None = None
+        self._fixed: dict[tuple[int, bool], StepSimulator] = {}
 
     @property
     def is_stationary(self) -> bool:
@@ -203,7 +209,17 @@ class StepSimulator:
 
     def plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
         """Return, for every collective of a step in order, the algorithm that each process group uses."""
-        return self._look_up(step).plans
+        return self._select(step)._list_plans(step)
+
+    def choose_buckets(self, step: StepOps) -> int | None:
+        """Return the number that ``overlap.buckets: auto`` takes for a step; None if it is given or has no effect."""
+        if not chooses_buckets(self._overlap):
+            return None
+        if self._last_buckets is None or self._last_buckets[0] is not step:
+            if step not in self._buckets:
+                self._buckets[step] = choose_buckets(self._overlap, step, partial(self._time_alone, step))
+            self._last_buckets = step, self._buckets[step]
+        return self._last_buckets[1]
 
     def simulate(
         self,
@@ -224,6 +240,32 @@ class StepSimulator:
         Raises:
             RunError: if a transfer waits for a link that never recovers.
         """
+        return self._select(step)._simulate(step, lag, number, clock, in_flight)
+
+    def _time_alone(self, step: StepOps, buckets: int) -> float:
+        return self._fix_buckets(buckets, straggles=False)._simulate(step, None, 1, 0.0, ()).duration
+
+    def _select(self, step: StepOps) -> StepSimulator:
+        """Return the simulator with the number of buckets that a step takes."""
+        buckets = self.choose_buckets(step)
+        return self if buckets is None else self._fix_buckets(buckets, straggles=True)
+
+    def _fix_buckets(self, buckets: int, straggles: bool) -> StepSimulator:
+        """Return a simulator with the same caches, whose keys tell the graphs and the workers' speeds apart."""
+        if (buckets, straggles) not in self._fixed:
+            fixed = self._fixed[buckets, straggles] = copy(self)
+            fixed._overlap = fix_buckets(self._overlap, buckets)
+            fixed._compute = self._compute if straggles else replace(self._compute, stragglers=None)
+            fixed._last = None
+            fixed._fixed = {}  # a reference cycle would keep the cached timings until a full garbage collection
+        return self._fixed[buckets, straggles]
+
+    def _list_plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
+        return self._look_up(step).plans
+
+    def _simulate(
+        self, step: StepOps, lag: tuple[float, ...] | None, number: int, clock: float, in_flight: tuple[InFlight, ...]
+    ) -> StepTiming:
         workers = self.network.workers
         lag = lag or (0.0,) * workers
         assert len(lag) == workers
@@ -238,7 +280,7 @@ class StepSimulator:
             delays = np.reshape(lag, (-1, self._replica_size)).min(axis=1).repeat(self._replica_size)
             if longest := float(delays.max()):
                 within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
-                timing = delay_workers(self.simulate(step, within, number, clock), delays)
+                timing = delay_workers(self._simulate(step, within, number, clock, ()), delays)
                 self._cache_timing(key, timing)
         if timing is None:
             timing = self._compute_timing(prepared, np.array(lag), slowness, clock, in_flight)
@@ -254,7 +296,7 @@ class StepSimulator:
 
         ``number`` is the step's 1-based index in the run. Worker i starts at ``clock + lag[i]`` simulated seconds.
         """
-        prepared = self._look_up(step)
+        prepared = self._select(step)._look_up(step)
         seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
         FlowReplay(prepared.detached.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
 
@@ -273,14 +315,15 @@ class StepSimulator:
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        graph = self._shared.graphs.get(step)
+        known = self._shared.graphs.get_known(self._overlap)
+        graph = known.get(step)
         if graph is None:
             graph = self._overlap.graph(step)
             # A step whose payloads differ between process groups seldom recurs within a run, so it is cached only if
             # simulators of other networks will reuse it.
             if has_unequal_groups(step) and not self._is_shared:
                 return self._time_graph(step, graph)
-            self._shared.graphs[step] = graph
+            known[step] = graph
         if graph not in self._prepared:
             self._prepared[graph] = self._time_graph(step, graph)
         return self._prepared[graph]

@@ -11,7 +11,6 @@ from simdist.commands.plan_reduce_dtype import MIN_STEP_FRACTION, plan_with_both
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.overlap_choice import plan_with_best_overlap
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 
@@ -81,5 +80,5 @@ def test_where_it_cannot_decide_nothing_is_planned_twice() -> None:
         assert found.otherwise is None
     assert plan_with_both_dtypes(small(**{"wire.grads": "int8"})).otherwise is None
     formats = [small(), small(**{"wire.grads": "bf16"})]
-    assert planner(formats) is plan_with_best_overlap
+    assert planner(formats) is plan
     assert planner(formats[:1]) is plan_with_both_dtypes

@@ -69,7 +69,7 @@ def test_sites_give_at_most_as_many_times_the_throughput_of_one(select, seed):
     assert large.break_even_token_factor == pytest.approx(index_rows(at_large)["AdamW"].break_even_token_factor)
 
 
-def test_an_outer_step_gets_the_connections_of_the_buckets_unless_the_window_is_given(select):
+def test_an_outer_step_gets_the_connections_of_the_buckets_unless_they_are_given(select):
     select("DiLoCo")
     scenario = build("100Gbit/s,50ms", **{"network.window": "64KiB", "overlap.communicators": None})
 
@@ -84,7 +84,7 @@ def test_an_outer_step_gets_the_connections_of_the_buckets_unless_the_window_is_
     row = index_rows(equal)["DiLoCo"]
     assert CONNECTIONS in row.settings.keys() - row.layout.keys()
     assert plan(vary_scenario(scenario, row.settings)).step_seconds == pytest.approx(row.plan.step_seconds)
-    kept = ranking.rank_methods(scenario, given=["network.window"])
+    kept = ranking.rank_methods(vary_scenario(scenario, {CONNECTIONS: 1}))
     buckets, outer = measure_rates(kept)
     assert buckets > 2 * outer
     assert [difference.condition.name for difference in kept.differences] == ["connections"]
@@ -179,6 +179,6 @@ def test_a_row_without_the_baselines_tensor_parallelism_is_named():
         "split": plan(build("1Gbit/s,1us", gpus=2, **{"mesh.tensor": 2})),
         "whole": plan(build("1Gbit/s,1us", gpus=2)),
     }
-    planner = EqualPlanner(None, None, ())
+    planner = EqualPlanner(None, None, None, ())
     assert planner.find_differences(plans, plans["split"])[-1].values == {"mesh.tensor": {"split": "2", "whole": "1"}}
     assert "layout" not in [one.condition.name for one in planner.find_differences(plans, plans["whole"])]

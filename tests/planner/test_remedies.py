@@ -98,7 +98,13 @@ def test_a_pipeline_tries_a_faster_link_before_more_micro_batches(list_tried):
 
 def test_shards_across_sites_become_replicas(list_tried):
     first, *_ = list_tried("latency", "param_gather", "shards", {"mesh.replicas": 1, "mesh.shards": 6}, gpus=3)
-    assert first == {"mesh.replicas": 2, "mesh.shards": 3, "mesh.one_hop": True, "overlap.policy": "dataflow"}
+    assert first == {
+        "mesh.replicas": 2,
+        "mesh.shards": 3,
+        "mesh.one_hop": True,
+        "overlap.policy": "dataflow",
+        "overlap.buckets": "auto",
+    }
 
 
 @pytest.mark.parametrize(
@@ -109,5 +115,5 @@ def test_a_remedy_gains_five_percent_per_example_and_keeps_fitting(monkeypatch, 
     def estimate(scenario, simulators):
         return SimpleNamespace(scenario=scenario, step_seconds=seconds, memory=SimpleNamespace(fits=lambda: fits))
 
-    monkeypatch.setattr(remedies, "plan_with_best_overlap", estimate)
+    monkeypatch.setattr(remedies.core, "plan", estimate)
     assert remedies.find_remedy(build_plan("latency", fits=fitted)) == (speedup and (ACCUMULATE, seconds, speedup))

@@ -175,7 +175,9 @@ def test_a_sample_grows_until_a_late_change_of_pace_has_settled():
         )
         columns = {name: ends.tolist() for name in TIME_COLUMNS}
         network = SimpleNamespace(varies=False, workers=1)
-        return SimpleNamespace(columns=columns, network=network, list_ends=lambda: np.stack([ends, ends], axis=1))
+        return SimpleNamespace(
+            columns=columns, network=network, buckets={}, list_ends=lambda: np.stack([ends, ends], axis=1)
+        )
 
     assert steady_state.find_steady_state(simulate, 1, least=16).seconds == pytest.approx(2.0)
 

@@ -115,9 +115,7 @@ def list_changes(own: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, 
 
 def list_shown_changes(run: Run) -> dict[str, Any]:
     """Return the overrides under which a run is shown, as a user would give them to ``--retime``."""
-    # A report shares out the connections itself, and differently for each method.
-    hidden = ("network.bandwidth", *[CONNECTIONS_KEY] * (run.retimed_folder is None))
-    return {key: value for key, value in run.changes.items() if key not in hidden and value is not None}
+    return {key: value for key, value in run.changes.items() if key != "network.bandwidth" and value is not None}
 
 
 def format_changes(changes: Mapping[str, Any]) -> list[str]:

@@ -6,7 +6,6 @@ target or other times.
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
@@ -71,7 +70,7 @@ from simdist.results.io.schemas import Column
 from simdist.results.io.stored_mesh import get_mesh_shape
 from simdist.results.io.tuning_file import TuningRecord, read_tunings
 
-#: maximum number of methods in one figure
+#: The most methods that a figure draws as lines or bars. Verdicts and tables have no limit.
 MAX_SHOWN_METHODS = 10
 #: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
@@ -131,7 +130,7 @@ class ComparisonData:
 
     @cached_property
     def well_tuned(self) -> bool:
-        """Whether every plotted method was tuned on several seeds, with an untied optimum inside its tuning grid."""
+        """Whether every method was tuned on several seeds, with an untied optimum inside its tuning grid."""
         known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
         return {*map(modernize_label, known)} >= {method.label for method in self.shown}
 
@@ -163,7 +162,7 @@ class ComparisonData:
 
     @cached_property
     def final_losses(self) -> dict[str, dict[int, float]]:
-        """Method -> seed -> final loss (infinity if diverged), for plotted methods with completed runs."""
+        """Method -> seed -> final loss (infinity if diverged), for methods with completed runs."""
         return {method.label: losses for method in self.shown if (losses := method.settings[0].losses)}
 
     @cached_property
@@ -181,7 +180,7 @@ class ComparisonData:
 
     @property
     def uses_slow_links(self) -> bool:
-        """Whether the traffic on links limited by ``network.bandwidth`` is known, and nonzero for a plotted method."""
+        """Whether the traffic on links limited by ``network.bandwidth`` is known, and nonzero for a method."""
         return any(self.traffic.get("slow-link", {}).values())
 
     @cached_property
@@ -203,13 +202,12 @@ class Comparison:
     Attributes:
         runs: all runs.
         methods: the runs grouped by method.
-        shown: the methods drawn in figures: all of them, or if there are too many, the baseline and those with the
-            lowest final loss.
+        shown: the methods that compete. These are all, except in an alternative and in the part that a figure draws.
         timings: simulated times by bandwidth, for the best hyperparameters of each shown method.
         target: the loss at which times and bytes are compared.
         unfinished: run folders without results yet.
         tunings: tuning results found alongside the runs.
-        baseline: the first method; None if it is not shown, or if the settings of a single method are compared.
+        baseline: the first method; None if the settings of a single method are compared.
         notes: caveats from simulations that were made for the comparison.
         alone: the times of the methods on one site.
         one_site_obstacles: why other methods could not be planned on one site; None if no such plan is needed.
@@ -222,10 +220,9 @@ class Comparison:
         rungs: the comparison of every rung, if this is the largest one and stands for all of them in a report.
         by_workers: series -> ascending number of workers -> the comparison of the methods on that many, if they were
             run on several sizes of the mesh. The comparisons of a series share their target and their labels.
-        offers_one_bucket: whether each time is the better of those with a run's own number of buckets and with one.
         link_map: the times at any bandwidth and latency, if they were simulated.
         link_obstacle: why they could not be.
-        bucket_note: the end of ``alignment`` on the offer of one bucket, which may follow the winners.
+        bucket_caveat: a sentence on a fixed number of buckets that slows a method down; empty if none does.
         source: the runs' folders in a suggested command. Pages, which get shared, keep the placeholder.
         data: the results that do not depend on the chosen target; derived from the fields, unless given as ``shared``.
     """
@@ -249,10 +246,9 @@ class Comparison:
     rung: Rung | None = None
     rungs: Mapping[Rung, Comparison] = field(default_factory=dict)
     by_workers: Mapping[str, Mapping[int, Comparison]] = field(default_factory=dict)
-    offers_one_bucket: bool = False
     link_map: LinkMap | None = None
     link_obstacle: str = ""
-    bucket_note: str = ""
+    bucket_caveat: str = ""
     source: str = "RUNS"
     shared: InitVar[ComparisonData | None] = None
     data: ComparisonData = field(init=False, repr=False)
@@ -364,12 +360,12 @@ class Comparison:
 
     @property
     def shown_runs(self) -> list[Run]:
-        """The runs of each plotted method with its best hyperparameters."""
+        """The runs of each method with its best hyperparameters."""
         return [run for method in self.shown for run in method.runs]
 
     @property
     def budgeted(self) -> list[Method]:
-        """The plotted methods with token budgets that every seed finished."""
+        """The methods with token budgets that every seed finished."""
         return [method for method in self.shown if all(run.budgets and run.finished for run in method.runs)]
 
     @property
@@ -384,22 +380,22 @@ class Comparison:
 
     @property
     def first_runs(self) -> dict[str, Run]:
-        """The first run of each plotted method, for data that is seed-independent or cannot be averaged."""
+        """The first run of each method, for data that is seed-independent or cannot be averaged."""
         return {method.label: method.runs[0] for method in self.shown}
 
     @property
     def seeds(self) -> int:
-        """The largest number of seeds that any plotted method was run with."""
+        """The largest number of seeds that any method was run with."""
         return max(len(method.runs) for method in self.shown)
 
     @property
     def has_simulated_time(self) -> bool:
-        """Whether the simulated time of every drawn run is positive."""
+        """Whether the simulated time of every run is positive."""
         return all(run.steps["simulated_seconds"][-1] > 0 for run in self.shown_runs)
 
     @property
     def has_scripts(self) -> bool:
-        """Whether any drawn run is a launched script's."""
+        """Whether any run is a launched script's."""
         return any(run.launched for run in self.shown_runs)
 
     @property
@@ -409,7 +405,7 @@ class Comparison:
 
     @property
     def lacks_losses(self) -> bool:
-        """Whether all drawn runs are launched scripts that reported no loss, so that only bytes and time compare."""
+        """Whether all runs are launched scripts that reported no loss, so that only bytes and time compare."""
         return all(lacks_loss(run, self.target.kind) for run in self.shown_runs)
 
     @property
@@ -550,26 +546,21 @@ def compare_by_rung(
 def _compare_sizes(sizes: MethodsByWorkers, races: Sequence[Comparison]) -> dict[int, Comparison]:
     """Compare the methods on each number of workers at one target, with the times that they have in ``races``."""
     everywhere = [method for methods in sizes.values() for method in methods]
-    baseline = everywhere[0].label
-    by_loss = (method.label for method in sorted(everywhere, key=lambda method: method.settings[0].loss))
-    labels = [*dict.fromkeys([baseline, *by_loss])][:MAX_SHOWN_METHODS]
     target = races[-1].target
     if not target.by_hand:  # the highest final loss, so that no line has a gap
-        target = choose_target([run for method in everywhere if method.label in labels for run in method.runs])
+        target = choose_target([run for method in everywhere for run in method.runs])
     sources = {method.runs[0]: (race, method.label) for race in races for method in race.methods}
     probes = {run: own for race in races for run, own in race.timings.probes.items()}
     link_use = {path: own for race in races for path, own in race.link_use.items()}
     compared = {}
     for workers, methods in sizes.items():
-        if not (shown := [method for method in methods if method.label in labels]):
-            continue
-        runs = [run for method in shown for run in method.runs]
-        origins = {method.label: sources[method.runs[0]] for method in shown}
+        runs = [run for method in methods for run in method.runs]
+        origins = {method.label: sources[method.runs[0]] for method in methods}
         alone = {label: race.alone[former] for label, (race, former) in origins.items() if former in race.alone}
         timings = replace(collect_timings(runs), probes=probes)
-        tunings = origins[shown[0].label][0].tunings
-        own = Comparison(runs, methods, shown, timings, target, tunings=tunings, alone=alone, link_use=link_use)
-        compared[workers] = replace(own, offers_one_bucket=any(race.offers_one_bucket for race, _ in origins.values()))
+        tunings = origins[methods[0].label][0].tunings
+        own = Comparison(runs, methods, methods, timings, target, tunings=tunings, alone=alone, link_use=link_use)
+        compared[workers] = own
     return compared
 
 
@@ -581,28 +572,18 @@ def add_folder_context(comparison: Comparison, paths: Sequence[Path]) -> Compari
 def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Build a comparison from runs that are already read, labeled and retimed; see :func:`compare`."""
     runs = [replace(run, label=modernize_label(run.label)) for run in runs]
-    all_methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
-    baseline: Method | None = all_methods[0]
-    if len(all_methods) == 1 and len(all_methods[0].settings) > 1 and by is None:
-        all_methods, baseline = all_methods[0].split_settings(), None  # with a single method, compare its settings
-    best = sorted(all_methods, key=lambda method: method.settings[0].loss)[:MAX_SHOWN_METHODS]
-    if baseline is not None and baseline not in best and math.isfinite(baseline.settings[0].loss):
-        best[-1] = baseline
-    shown = [method for method in all_methods if method in best]
-    drawn = [run for method in shown for run in method.runs]
+    methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
+    baseline: Method | None = methods[0]
+    if len(methods) == 1 and len(methods[0].settings) > 1 and by is None:
+        methods = methods[0].split_settings()  # with a single method, compare its settings
+        baseline = None
+    best = [run for method in methods for run in method.runs]
     if isinstance(target, str):
-        chosen_target = parse_target(target, drawn)
-    elif target is None and (stored := read_study_target(drawn)) is not None:
-        chosen_target = replace(choose_target(drawn, stored), rule=STUDY_TARGET_RULE)
+        chosen = parse_target(target, best)
+    elif target is None and (stored := read_study_target(best)) is not None:
+        chosen = replace(choose_target(best, stored), rule=STUDY_TARGET_RULE)
     else:
-        chosen_target = choose_target(drawn, target, baseline.runs if baseline in shown and len(shown) > 1 else ())
-    shared = share_target(shown, chosen_target)
-    return Comparison(
-        runs,
-        all_methods,
-        shown,
-        collect_timings(drawn),
-        shared,
-        baseline=baseline if baseline in shown else None,
-        baseline_target=None if shared is chosen_target else chosen_target,
-    )
+        chosen = choose_target(best, target, baseline.runs if baseline and len(methods) > 1 else ())
+    shared = share_target(methods, chosen)
+    default = None if shared is chosen else chosen
+    return Comparison(runs, methods, methods, collect_timings(best), shared, baseline=baseline, baseline_target=default)

@@ -10,8 +10,6 @@ import numpy as np
 from simdist.results.compare.link_surface import ACCURACY, Patch, Span, build_terms, interpolate_times
 from simdist.results.io.schemas import Column
 
-#: One bucket replaces a run's own number only if it saves more than this fraction of the time.
-MIN_BUCKET_GAIN = 1e-3
 #: The results of :func:`find_link_winners` where the lead is too small, and where a time is unknown.
 TOO_CLOSE = -1
 UNKNOWN = -2
@@ -21,22 +19,20 @@ class MethodTimes(NamedTuple):
     """One method's times. A patch's first two are the mean seconds of a step and of its compute.
 
     Attributes:
-        variants: the patches with the method's own settings and, if that is offered, with one bucket.
+        parts: the patches of each kind of step, whose times add up.
         targets: by target loss, the indices of each seed's time to it. A target that a seed misses is absent.
         curve: the indices of the times of its loss curve's points.
     """
 
-    variants: Sequence[Sequence[Patch]]
+    parts: Sequence[Sequence[Patch]]
     targets: Mapping[float, Sequence[int]]
     curve: Sequence[int]
 
     def interpolate(self, loss: float, rates: float | Column, latencies: float | Column) -> Column:
-        """Return the better variant's seconds to a target, as a geometric mean over seeds; NaN where unknown."""
+        """Return the seconds to a target, as a geometric mean over seeds; NaN where unknown."""
         terms = build_terms(rates, latencies)
-        times = np.array([interpolate_times(patches, terms, [0, *self.targets[loss]]) for patches in self.variants])
-        steps = times[..., :1]
-        best = np.where(steps[-1] < (1 - MIN_BUCKET_GAIN) * steps[0], times[-1], times[0])
-        return np.where(np.isnan(steps).any(axis=(0, -1)), np.nan, np.exp(np.log(best[..., 1:]).mean(axis=-1)))
+        times = np.sum([interpolate_times(patches, terms, self.targets[loss]) for patches in self.parts], axis=0)
+        return np.asarray(np.exp(np.log(times).mean(axis=-1)))
 
 
 class LinkMap(NamedTuple):

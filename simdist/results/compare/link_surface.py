@@ -6,6 +6,8 @@ Time is thus the maximum of a few planes, whose diagonal bends a rectangular gri
 A tangent plane is added wherever the maximum is too low. For a convex time, the error is largest at a corner of the
 cell in which one plane is the highest, so simulating those corners bounds it everywhere. Contention or a change of
 algorithm can break convexity. The cells are therefore checked inside too, and a region that fails is halved.
+
+The least of several convex times is not convex. Each is fitted by itself, and the lowest patch on a link counts.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import chain, pairwise, product
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -23,7 +25,11 @@ from simdist.results.io.schemas import Column
 #: The relative error of an interpolated time. A smaller lead names no winner.
 ACCURACY = 0.03
 #: The error that is accepted on a simulated link.
-_TOLERANCE = 0.015
+_TOLERANCE = 0.02
+#: Transfers that contend make a time dip where they begin to outlast the compute. Every fit therefore checks the links
+#: on which the transfer has these shares of the time without latency, and the latency has these shares of the whole.
+_TRANSFER_SHARES = np.arange(1, 7) / 7
+_LATENCY_SHARES = (0.0, 0.5)
 _MAX_PLANES = 12
 _MINIMAX_ITERATIONS = 10
 #: The relative step of a finite difference.
@@ -48,7 +54,7 @@ class Patch(NamedTuple):
 
     Attributes:
         borders: planes that are not negative within the region: [borders, 3].
-        planes: [planes, 3, times].
+        planes: [planes, 3, times]. They are NaN if the times are unknown in the region.
     """
 
     borders: Column
@@ -60,16 +66,16 @@ class Patch(NamedTuple):
 
 
 def interpolate_times(patches: Sequence[Patch], terms: Column, columns: Sequence[int]) -> Column:
-    """Return some of the times on links, or NaN where no patch is: [..., columns]."""
-    times = np.full((*terms.shape[:-1], len(columns)), np.nan)
+    """Return some of the times on links, or NaN where they are unknown: [..., columns]."""
+    times = np.full((*terms.shape[:-1], len(columns)), np.inf)
     for borders, planes in patches:
         inside = (terms @ borders.T >= 0).all(axis=-1)
-        times[inside] = Patch(borders, planes[..., columns]).evaluate(terms[inside])
-    return times
+        times[inside] = np.minimum(times[inside], Patch(borders, planes[..., columns]).evaluate(terms[inside]))
+    return np.where(np.isinf(times), np.nan, times)
 
 
 def fit_patches(simulate: Callable[[float, float], Column], rates: Span, latencies: Span, limit: int) -> list[Patch]:
-    """Cover a rectangle of links with patches, except where the times are too irregular.
+    """Cover a rectangle of links with patches, which are unknown where the times are too irregular.
 
     Args:
         simulate: returns times for a bandwidth and a latency. The first is positive, and decides where all are checked.
@@ -97,6 +103,10 @@ class _Fitter:
         self._scale = np.array([ideal, slowest * slow, farthest / far])
 
     def cover(self, limit: int) -> list[Patch]:
+        for waiting, transfer in product(_LATENCY_SHARES, _TRANSFER_SHARES):
+            shares = np.array([(1 - waiting) * (1 - transfer), (1 - waiting) * transfer, waiting])
+            rate, latency = self._round(shares / self._scale)
+            self._measure((float(np.clip(rate, *self._rates)), float(np.clip(latency, *self._latencies))))
         pending = deque([self._borders])
         patches = []
         while pending and len(self._times) < limit:
@@ -105,7 +115,8 @@ class _Fitter:
                 patches.append(patch)
             else:
                 pending += self._halve(borders)
-        return patches
+        unknown = np.full((1, 3, len(next(iter(self._times.values())))), np.nan)
+        return [*patches, *(Patch(borders, unknown) for borders in pending)]
 
     def _halve(self, borders: Column) -> list[Column]:
         shares = self._list_corners(borders) * self._scale

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Any, NamedTuple, TypeGuard
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
@@ -15,11 +16,12 @@ from simdist.results.compare.conditions import (
     OVERLAP,
     Amount,
     Condition,
-    is_declared,
 )
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.graph.step_items import StepPosition
 from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import Overlap
+from simdist.timing.overlap.bucket_choice import list_policies
 from simdist.timing.overlap.bucket_stages import crosses_replicas
 
 #: The setting that gives a method more connections.
@@ -55,35 +57,43 @@ class LinkUse(NamedTuple):
             facts[CONNECTIONS] = {"connections per worker": Amount(self.connections)}
         return facts
 
-    def match_connections(self, target: float) -> dict[str, float]:
-        """Return the override that gives ``target`` connections, if any is needed."""
+    def match_connections(self, target: float) -> float | None:
+        """Return the ``network.parallel_connections`` that gives ``target`` connections; None if it has so many."""
         if self.connections is None or abs(target / self.connections - 1) < CONNECTION_TOLERANCE / 2:
-            return {}
-        return {CONNECTIONS_KEY: float(f"{self.parallel * target / self.connections:.3g}")}
+            return None
+        return float(f"{self.parallel * target / self.connections:.3g}")
 
 
-def may_share_connections(given: Collection[str]) -> bool:
-    """Return whether a comparison may change its methods' connections, given the dotted keys whose values stay."""
-    return not is_declared(given, ("network.window", "network.wan_window", CONNECTIONS_KEY))
+def count_most_connections(uses: Iterable[LinkUse]) -> float:
+    """Return the connections that every method of a plan or report gets.
+
+    This reads no link, so that one decision holds at every bandwidth and latency.
+    """
+    return max((use.connections or 0.0 for use in uses), default=0.0)
 
 
 def measure_link_use(
-    steps: Sequence[StepOps], overlap: Overlap, network: LinkSettings, known: Mapping[StepOps, StepGraph] = {}
+    steps: Sequence[StepOps], overlap: Overlap, network: LinkSettings, graphs: GraphCache | None = None
 ) -> LinkUse:
     """Return the link use in the second half of a worker's steps, which excludes a method's start-up.
 
+    Under ``overlap.buckets: auto``, it is the most overlap and connections that any number of buckets gives.
+
     Args:
-        known: task graphs that ``overlap`` has already built.
+        graphs: task graphs that have already been built.
     """
+    graphs = graphs or GraphCache()
     distinct = {id(step): step for step in steps[len(steps) // 2 :]}.values()
     sending = (step for step in distinct if any(_count_bytes(op) for wave in step for op in wave))
-    graphs = [known.get(step) or overlap.graph(step) for step, _ in zip(sending, range(_MAX_STEPS), strict=False)]
-    if not graphs:
+    choices = [
+        [graphs.build(step, one) for one in list_policies(overlap, step)] for step in islice(sending, _MAX_STEPS)
+    ]
+    if not choices:
         return LinkUse()
-    total = sum(_count_task_bytes(task) for graph in graphs for task in graph.tasks)
-    chained = sum(max(_accumulate(graph, _count_task_bytes, sum)) for graph in graphs)
+    total = sum(_count_task_bytes(task) for graph, *_ in choices for task in graph.tasks)
+    chained = sum(min(max(_accumulate(graph, _count_task_bytes, sum)) for graph in own) for own in choices)
     parallel = network.parallel_connections or 1.0
-    return LinkUse(_overlaps_backward(graphs[-1]), parallel * total / chained, parallel)
+    return LinkUse(_overlaps_backward(choices[-1][-1]), parallel * total / chained, parallel)
 
 
 def _count_bytes(op: object) -> int:

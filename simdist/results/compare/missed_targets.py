@@ -1,18 +1,21 @@
-"""Methods that end just short of the target."""
+"""Methods that miss the target."""
 
 from __future__ import annotations
 
 import math
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
 
 from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.labels import group_by_reason, join_labels, quote_label
 from simdist.results.compare.methods import find_lowest_losses
 from simdist.results.io.schemas import Column
 
 #: A method misses narrowly if every seed comes within this fraction of the target.
 NEAR_MISS = 0.01
+_DIVERGED = "diverged"
 
 
 class NearMiss(NamedTuple):
@@ -46,3 +49,29 @@ def find_near_misses(comparison: Comparison) -> dict[str, NearMiss]:
             logs = np.minimum([*comparison.network_log_times[method.label].values()], np.log(whole))
             misses[method.label] = NearMiss(gap, np.exp(logs.mean(axis=0)))
     return misses
+
+
+def list_misses(comparison: Comparison) -> dict[str, str]:
+    """Return every method that has losses but no time to the target, as label -> ``diverged`` or ``not reached``."""
+    rated = (one for one in comparison.shown if not one.lacks_loss(comparison.target.kind))
+    reaching = comparison.reaching if comparison.target.exists else ()
+    return {
+        one.label: _DIVERGED if any(run.diverged for run in one.runs) else "not reached"
+        for one in rated
+        if one.label not in reaching and (comparison.target.exists or any(run.diverged for run in one.runs))
+    }
+
+
+def describe_misses(comparison: Comparison) -> list[str]:
+    """Return clauses that name all of :func:`list_misses`, and the distances of the first two near misses."""
+    near = dict(islice(find_near_misses(comparison).items(), 2))
+    clauses = [f"{quote_label(label)} ends {miss.text} of the target" for label, miss in near.items()]
+    others = {label: reason for label, reason in list_misses(comparison).items() if label not in near}
+    for reason, labels in group_by_reason(others).items():
+        if reason == _DIVERGED:
+            clauses.append(f"{join_labels(labels)} diverged")
+        elif comparison.reaching:  # otherwise the conclusion says that no method does
+            verb = "does" if len(labels) == 1 else "do"
+            every_seed = " with every seed" if comparison.seeds > 1 else ""
+            clauses.append(f"{join_labels(labels)} {verb} not reach {'it' if near else 'the target'}{every_seed}")
+    return clauses

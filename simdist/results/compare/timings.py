@@ -16,6 +16,7 @@ from simdist.results.compare.ranking import Ranking, rank_methods
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
+from simdist.results.io.taken_buckets import select_buckets
 
 #: execution settings, which do not affect training results
 _EXECUTION_KEYS = ("name", "engine", "checkpoint", "diagnostics")
@@ -136,7 +137,8 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     """
     merged: dict[str, Run] = {}
     for run in runs:
-        params_hash = hash_results(run) if run.finished else None
+        # A run that ended early has no hash, but its retimings share its folder.
+        params_hash = hash_results(run) if run.finished else str(run.recorded_path)
         rate = run.bandwidth
         key = (
             canonical_json([describe_training(run), key_without_bandwidth(run.conditions), params_hash])
@@ -145,19 +147,25 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
         )
         if key in merged and rate is not None:
             first = merged[key]
-            retiming = Retiming(run.path, rate, run.conditions, run.steps)
+            retiming = Retiming(run.path, rate, run.conditions, run.steps, buckets=select_buckets(run.summary))
             merged[key] = replace(first, retimed=(*first.retimed, retiming, *run.retimed))
         else:
             merged[key] = run
     return [*merged.values()]
 
 
+def list_retimings(run: Run) -> dict[float, Retiming]:
+    """Return the retimings that change a run's bandwidth and nothing else, by bandwidth."""
+    key = key_without_bandwidth(run.conditions)
+    others = (one for one in run.retimed[::-1] if one.bandwidth != run.bandwidth)
+    return {one.bandwidth: one for one in others if key_without_bandwidth(one.conditions) == key}
+
+
 def list_bandwidths(run: Run) -> dict[float, StepColumns]:
-    """Return a run's columns at its own bandwidth and at those of the retimings that change nothing else, ascending."""
+    """Return a run's columns at its own bandwidth and at those of :func:`list_retimings`, ascending."""
     if run.bandwidth is None:
         return {}
-    key = key_without_bandwidth(run.conditions)
-    retimed = {one.bandwidth: one.steps for one in run.retimed[::-1] if key_without_bandwidth(one.conditions) == key}
+    retimed = {rate: one.steps for rate, one in list_retimings(run).items()}
     return dict(sorted({**retimed, run.bandwidth: run.steps}.items()))
 
 

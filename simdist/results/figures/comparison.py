@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 from simdist.errors import InputError, suggest
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
@@ -23,6 +24,7 @@ from simdist.results.figures.bandwidth_figures import (
 )
 from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
+from simdist.results.figures.drawn_methods import describe_drawn, select_drawn
 from simdist.results.figures.footnote import add_footnote
 from simdist.results.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
 from simdist.results.figures.ladder import LADDER_FIGURE, draw_ladder
@@ -76,9 +78,10 @@ def draw_all(
     """
     with drawing_for_width(width):
         *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
-        timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
-        compared += _metrics_vs_steps(comparison)
-        figures = [*timelines, *draw_loss_in_time(comparison), *compared, _utilization(comparison, used), nu, drift]
+        timelines = draw_pipeline_timelines(select_drawn(comparison)) if has_pipeline(comparison.shown_runs) else ()
+        compared += _draw_limited(comparison, _metrics_vs_steps)
+        compared.append(_limit(partial(_utilization, used=used))(comparison))
+        figures = [*timelines, *_draw_limited(comparison, draw_loss_in_time), *compared, nu, drift]
     return _finish(figures, comparison, width)
 
 
@@ -93,13 +96,13 @@ def draw_selected(
     with drawing_for_width(width):
         found = {name: FIGURE_BUILDERS[name](comparison) for name in names if name in FIGURE_BUILDERS}
         if SHARED_FIGURE in names:
-            found[SHARED_FIGURE] = replace(draw_time_vs_bandwidth(comparison), name=SHARED_FIGURE)
+            found[SHARED_FIGURE] = replace(FIGURE_BUILDERS["time_vs_bandwidth"](comparison), name=SHARED_FIGURE)
         if "computing_vs_bandwidth" in names:
-            found["computing_vs_bandwidth"] = _utilization(comparison, tabulate())
+            found["computing_vs_bandwidth"] = _limit(partial(_utilization, used=tabulate()))(comparison)
         # The names of these depend on the runs.
         for draw in (draw_loss_in_time, _metrics_vs_steps, draw_pipeline_timelines):
             if not found.keys() >= {*names}:
-                found |= {drawn.name: drawn for drawn in draw(comparison)}
+                found |= {drawn.name: drawn for drawn in _draw_limited(comparison, draw)}
     known = sorted({*FIGURE_BUILDERS, *found, "computing_vs_bandwidth"})
     for name in names:
         if name not in found:
@@ -127,6 +130,7 @@ def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
         parts.append(summarize(max(reversed(sizes), key=lambda own: len(own.data.differences))))
     else:
         parts = [comparison.rung.label if comparison.rung else "", comparison.origin, summarize(comparison)]
+        parts.append(drawn.selection)
     return "; ".join(filter(None, dict.fromkeys(parts)))
 
 
@@ -266,7 +270,7 @@ def _utilization(comparison: Comparison, used: UtilizationTable | None) -> Repor
         f"The remaining time is {bubbles}exposed communication, optimizer compute and compression. "
         "Only the bandwidth varies; each method keeps its other network settings."
     )
-    curves = {row.label: row.shares for row in used.bandwidth_rows}
+    curves = {row.label: row.shares for row in used.bandwidth_rows if row.label in comparison.first_runs}
     return ReportFigure("computing_vs_bandwidth", title, caption, plot_utilization_vs_bandwidth(comparison, curves))
 
 
@@ -350,26 +354,35 @@ def _loss_by_rank(comparison: Comparison) -> ReportFigure:
     return ReportFigure("loss_by_rank", title, caption, plot_loss_by_rank(comparison, sweep))
 
 
+def _limit(draw: Callable[[Comparison], ReportFigure]) -> Callable[[Comparison], ReportFigure]:
+    """Return ``draw`` for the methods of :func:`select_drawn`."""
+    return lambda comparison: _draw_limited(comparison, lambda drawn: [draw(drawn)])[0]
+
+
+def _draw_limited(comparison: Comparison, draw: Callable[[Comparison], Iterable[ReportFigure]]) -> list[ReportFigure]:
+    return [replace(one, selection=describe_drawn(comparison)) for one in draw(select_drawn(comparison))]
+
+
 #: the figures that need only the runs, in report order
 FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     **SCALING_FIGURES,
     LADDER_FIGURE: draw_ladder,
-    "time_vs_bandwidth": draw_time_vs_bandwidth,
-    "speedup_vs_bandwidth": draw_speedup,
+    "time_vs_bandwidth": _limit(draw_time_vs_bandwidth),
+    "speedup_vs_bandwidth": _limit(draw_speedup),
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,
     "best_method": draw_best_by_target,
     LINK_FIGURE: draw_best_by_link,
     "pareto": _pareto,
-    "loss_vs_steps": _loss_vs_steps,
-    "loss_vs_bytes": _loss_vs_bytes,
-    "loss_vs_time": _loss_vs_time,
+    "loss_vs_steps": _limit(_loss_vs_steps),
+    "loss_vs_bytes": _limit(_loss_vs_bytes),
+    "loss_vs_time": _limit(_loss_vs_time),
     "data_shards": _partition,
-    "replica_drift": _replica_drift,
-    "bytes_by_purpose": _bytes,
-    "time_split": _time_split,
-    "nu_vs_steps": _nu,
-    "drift_vs_steps": _drift,
+    "replica_drift": _limit(_replica_drift),
+    "bytes_by_purpose": _limit(_bytes),
+    "time_split": _limit(_time_split),
+    "nu_vs_steps": _limit(_nu),
+    "drift_vs_steps": _limit(_drift),
 }
 
 

@@ -32,10 +32,7 @@ from simdist.results.io.schemas import Column
 
 
 def find_rank_sweep(comparison: Comparison) -> OrderedSweep | None:
-    """Return the methods that differ only in their low-rank setting (``rank`` or ``rank_fraction``), or None.
-
-    All methods are considered, including those that other figures omit.
-    """
+    """Return the methods that differ only in their low-rank setting (``rank`` or ``rank_fraction``), or None."""
     return find_sweep(comparison.methods, (".rank", ".rank_fraction"))
 
 

@@ -19,6 +19,7 @@ class ReportFigure:
         reason: why it was omitted; empty if drawn.
         applicable: False if the figure does not apply to this experiment, so its absence needs no notice.
         names_winner: whether the figure shows what is fastest, and must therefore state its timing assumptions.
+        selection: which methods the figure draws, if not all.
     """
 
     name: str
@@ -28,3 +29,4 @@ class ReportFigure:
     reason: str = ""
     applicable: bool = True
     names_winner: bool = False
+    selection: str = ""

@@ -138,7 +138,13 @@ BAR_STYLES = (
 def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, LineStyle]:
     """Assign one of ``LINE_STYLES`` to each label, by its index in ``places`` or else by its name and position."""
     indices = places or choose_style_indices(labels)
-    return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, indices, strict=False)}
+    return {label: _vary_style(at) for label, at in zip(labels, indices, strict=False)}
+
+
+def _vary_style(index: int) -> LineStyle:
+    """Return one of ``LINE_STYLES``. Beyond their number, the colors recur with other dashes and markers."""
+    cycle, place = divmod(index, len(LINE_STYLES))
+    return replace(LINE_STYLES[(place + cycle) % len(LINE_STYLES)], color=LINE_STYLES[place].color)
 
 
 #: Every figure of a report asks for the styles, and detecting a sweep compares all settings.
@@ -147,11 +153,12 @@ _sweeps: WeakKeyDictionary[Comparison, OrderedSweep | None] = WeakKeyDictionary(
 
 def assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
     """Assign styles by name and position in the sweep or study file, or by the value of a swept setting."""
-    listed = [sweep_method_index(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
+    methods = comparison.methods  # also those that a figure leaves out, so that all figures have the same styles
+    listed = [sweep_method_index(method.runs[0].path.parent, method.runs[0].scenario) for method in methods]
     indices = [place for place in listed if place is not None]
     distinct = len({place % len(LINE_STYLES) for place in indices}) == len(listed)
-    styles = line_styles([method.label for method in comparison.shown], indices if distinct else ())
-    sweep = _sweeps[comparison] = _sweeps[comparison] if comparison in _sweeps else find_sweep(comparison.shown)
+    styles = line_styles([method.label for method in methods], indices if distinct else ())
+    sweep = _sweeps[comparison] = _sweeps[comparison] if comparison in _sweeps else find_sweep(methods)
     return _order_colors(styles, sweep) if sweep is not None and len(sweep.values) > 2 else styles
 
 

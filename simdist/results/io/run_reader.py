@@ -37,6 +37,7 @@ from simdist.results.io.schemas import (
     read_table,
     read_yaml,
 )
+from simdist.results.io.taken_buckets import select_buckets
 from simdist.results.launched_scripts import add_script_version, is_launched, merge_groups
 from simdist.results.steady_steps import TRAFFIC_COLUMNS, SteadySteps, find_steady_steps
 from simdist.units import parse_rate
@@ -58,6 +59,7 @@ class Retiming:
         steps: the run's ``steps.parquet`` columns with the new times.
         bottleneck_bytes_per_step: bytes of all workers on the links whose rate is ``bandwidth``; None if unknown.
         estimated_from_steps: the size of the sample from which the times are estimated; None if they are exact.
+        buckets: the entries of its summary for ``overlap.buckets: auto``.
     """
 
     path: Path
@@ -66,6 +68,7 @@ class Retiming:
     steps: StepColumns
     bottleneck_bytes_per_step: float | None = None
     estimated_from_steps: int | None = None
+    buckets: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,6 +88,7 @@ class Run:
         changes: the overrides of timing settings under which the run is shown. ``scenario``, ``summary`` and ``steps``
             include their effect (see :mod:`simdist.results.compare.assumptions`).
         retimed_folder: the folder of the retiming with those overrides, if it is stored.
+        connections: the ``network.parallel_connections`` that a comparison gives the run, which its times include.
     """
 
     path: Path
@@ -98,6 +102,7 @@ class Run:
     budgets: tuple[Run, ...] = ()
     changes: Mapping[str, Any] = field(default_factory=dict)
     retimed_folder: Path | None = None
+    connections: float | None = None
 
     @property
     def timed_path(self) -> Path:
@@ -168,6 +173,8 @@ class Run:
 
         retimed = {} if self.retimed_folder is None else read_yaml(self.retimed_folder / "network.yaml")
         scenario = upgrade_stored_scenario({**self.saved, **retimed})
+        if buckets := self.summary.get("buckets"):
+            scenario = {**scenario, "overlap": {**scenario["overlap"], "buckets": buckets}}
         return recover_slow_link_bytes(self.timed_path, scenario, len(self.steps["step"]), get_repetition(self.summary))
 
     @property
@@ -444,7 +451,7 @@ def _read_retiming(folder: Path, original: StepColumns) -> Retiming | None:
     summary = read_json(folder / "summary.json", Summary) if (folder / "summary.json").exists() else {}
     steps = read_steps(folder / "steps.parquet", original)
     slow_link_bytes, sample = summary.get("bottleneck_bytes_per_step"), summary.get("estimated_from_steps")
-    return Retiming(folder, bandwidth, conditions, steps, slow_link_bytes, sample)
+    return Retiming(folder, bandwidth, conditions, steps, slow_link_bytes, sample, select_buckets(summary))
 
 
 def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColumns) -> bool:

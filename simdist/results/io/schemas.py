@@ -129,6 +129,8 @@ class Summary(FileSchema):
     repetition: StoredRepetition | None = None
     privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
+    buckets: Count | None = None
+    other_buckets: list[Count] | None = None
     parameters: Count = 0
     global_batch: Count = 0
     batch_unit: str = ""

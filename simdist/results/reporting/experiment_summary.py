@@ -15,7 +15,9 @@ from simdist.results.compare.stored_latency import describe_stored_latency
 from simdist.results.config_diff import flatten_config
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run
+from simdist.results.io.stored_mesh import get_mesh_shape
 from simdist.results.launched_scripts import format_script
+from simdist.results.summary_tables.timing_settings import list_taken_buckets
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
 _RANK_KEYS = ("optimizer.rank", "optimizer.rank_fraction", "compression.replicas.rank", "compression.shards.rank")
@@ -33,6 +35,7 @@ def describe_experiment(comparison: Comparison) -> dict[str, str]:
         "Device": _describe_devices(comparison),
         "Network": _describe_network(comparison),
         "Overlap": _describe_overlap(comparison),
+        "Buckets": _describe_buckets(comparison),
         "Retimed with": join_words([*dict.fromkeys(changes)], limit=6),
     }
     facts = _describe_scenarios(comparison, settings) if settings else {}
@@ -44,7 +47,8 @@ def describe_experiment(comparison: Comparison) -> dict[str, str]:
 def summarize_experiment(comparison: Comparison) -> dict[str, str]:
     """Return the part of :func:`describe_experiment` without which times or losses would be misread."""
     facts = describe_experiment(comparison) | {"Network": _describe_network(comparison, with_sites=False)}
-    return {heading: facts[heading] for heading in ("Network", "Retimed with", "Losses") if facts.get(heading)}
+    headings = ("Network", "Overlap", "Buckets", "Retimed with", "Losses")
+    return {heading: facts[heading] for heading in headings if facts.get(heading)}
 
 
 def _describe_scripts(comparison: Comparison) -> dict[str, str]:
@@ -190,6 +194,19 @@ def _describe_overlap(comparison: Comparison) -> str:
     return _list_values(PurePath(str(run.conditions["overlap"].get("policy"))).name for run in comparison.shown_runs)
 
 
+def _list_bucket_settings(comparison: Comparison) -> str:
+    runs = (run for run in comparison.shown_runs if get_mesh_shape(run).replicas > 1)
+    return _list_values(str(run.conditions["overlap"].get("buckets") or "") for run in runs)
+
+
+def _describe_buckets(comparison: Comparison) -> str:
+    """Name the values of ``overlap.buckets``, and the numbers that ``auto`` took."""
+    settings = _list_bucket_settings(comparison)
+    taken = (one for by_network in list_taken_buckets(comparison).values() for one in by_network.values())
+    numbers = sorted({number for one in taken if one for number in (one["buckets"], *one.get("other_buckets", ()))})
+    return f"{settings} (took {_list_values(map(str, numbers))})" if numbers else settings
+
+
 def summarize_assumptions(comparison: Comparison, over_links: bool = False) -> str:
     """Return the overlap and the latency in a few words, for figures that are read without the report.
 
@@ -200,9 +217,8 @@ def summarize_assumptions(comparison: Comparison, over_links: bool = False) -> s
         return summarize_differences(comparison.data.differences)
     overlap = _describe_overlap(comparison)
     parts = ["no overlap" if overlap == "none" else f"overlap {overlap}"]
-    mapped = comparison.link_map.methods.values() if over_links and comparison.link_map else ()
-    if comparison.offers_one_bucket or any(len(method.variants) > 1 for method in mapped):
-        parts.append("one bucket if faster")
+    if buckets := _list_bucket_settings(comparison):
+        parts.append(f"buckets {buckets}")
     parts.append("" if over_links else describe_latency(comparison))
     return "; ".join(filter(None, [", ".join(filter(None, parts)), summarize_differences(comparison.data.differences)]))
 

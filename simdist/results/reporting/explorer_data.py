@@ -17,7 +17,6 @@ import numpy as np
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_over_seeds, t_critical_value
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.link_map import MIN_BUCKET_GAIN
 from simdist.results.compare.link_surface import ACCURACY, Patch
 from simdist.results.compare.loss_metrics import LossKind
 from simdist.results.compare.methods import Method
@@ -90,7 +89,7 @@ def build_link_data(comparison: Comparison, losses: Sequence[float]) -> dict[str
             "name": method.label,
             "loss": {"text": cell.text, "value": None if cell.value == math.inf else cell.value},
             "seeds": [run.seed for run in method.runs],
-            "variants": [[*map(_describe_patch, patches)] for patches in times.variants],
+            "parts": [[*map(_describe_patch, patches)] for patches in times.parts],
             "targets": [*map(times.targets.get, losses)],
             "curve": times.curve,
         }
@@ -106,7 +105,6 @@ def build_link_data(comparison: Comparison, losses: Sequence[float]) -> dict[str
         "drawnLatencies": links.drawn_latencies,
         "routeLinks": links.route_links,
         "accuracy": ACCURACY,
-        "bucketGain": MIN_BUCKET_GAIN,
         "critical": [float(t_critical_value(freedom)) for freedom in range(1, comparison.seeds)],
     }
 

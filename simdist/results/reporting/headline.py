@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
+from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
 from simdist.results.compare.fastest_ranges import FastestRange, describe_imprecision
 from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
 from simdist.results.compare.loss_metrics import round_target_up
 from simdist.results.compare.margins import format_factor
 from simdist.results.compare.methods import find_shared_loss, list_reaching
-from simdist.results.compare.missed_targets import find_near_misses
+from simdist.results.compare.missed_targets import describe_misses, find_near_misses
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.compare.winners import (
@@ -76,8 +76,6 @@ def list_preconditions(comparison: Comparison) -> list[str]:
         sentences.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
         sentences.append(f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory.")
-    if len(comparison.methods) > MAX_SHOWN_METHODS:
-        sentences.append(f"Among the {len(comparison.shown)} methods shown:")
     return sentences
 
 
@@ -99,6 +97,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     statements = list_preconditions(comparison)
     alignment = [*filter(None, [comparison.alignment])]
     scale = describe_scale(comparison)
+    buckets = [*filter(None, [comparison.bucket_caveat])]
     changes = describe_changed_winners(comparison)
     untested = describe_untested(comparison)
     holding = describe_holding_winners(comparison)
@@ -108,8 +107,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         rate = "download rate" if comparison.fixed_upload else "bandwidth"
-        retimed = filter(None, [comparison.alignment.removesuffix(comparison.bucket_note).strip()])
-        statements = [*retimed, *statements, f"Fastest to {comparison.target.goal}, by {rate} of {link}:"]
+        statements = [*alignment, *statements, f"Fastest to {comparison.target.goal}, by {rate} of {link}:"]
     else:
         statements += _rank_on_one_network(comparison)
         statements += [f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.", *alignment]
@@ -121,7 +119,6 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     for fastest, name, _ in rows:
         if (margin := comparison.measure_margin(fastest)) and margin.challenger:
             details.append(f"From {fastest.span}, {name} is {margin.describe()}.")
-    buckets = [comparison.bucket_note] if ranges and comparison.bucket_note else []
     return Conclusion(statements, rows, [*scale, *buckets, *notes[:_MAX_CAVEATS]], details)
 
 
@@ -191,16 +188,7 @@ def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> lis
 
 
 def _describe_misses(comparison: Comparison) -> list[str]:
-    if not (comparison.target.exists and comparison.has_simulated_time):
-        return []
-    near = find_near_misses(comparison)
-    parts = [f"{quote_label(label)} ends {miss.text} of the target" for label, miss in [*near.items()][:2]]
-    rated = [one.label for one in comparison.shown if not one.lacks_loss(comparison.target.kind)]
-    missing = [label for label in rated if label not in (*comparison.reaching, *[*near][:2])]
-    if missing and comparison.reaching:
-        verb = "does" if len(missing) == 1 else "do"
-        every_seed = " with every seed" if comparison.seeds > 1 else ""
-        parts.append(f"{join_labels(missing, limit=3)} {verb} not reach {'it' if near else 'the target'}{every_seed}")
+    parts = describe_misses(comparison)
     if parts and (loss := find_shared_loss(comparison.shown, comparison.target)) is not None:
         parts.append(f"compare all methods with --target {loss:.4g}")
     return [f"{'; '.join(parts)}."] if parts else []
@@ -229,7 +217,7 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
 
 
 def build_loss_cells(comparison: Comparison) -> list[Cell]:
-    """Return each plotted method's final loss, with equal decimals unless some need an exponent."""
+    """Return each method's final loss, with equal decimals unless some need an exponent."""
     cells = [mean_cell(mean_interval([*method.settings[0].losses.values()])) for method in comparison.shown]
     numbers = {cell: cell.value for cell in cells if cell.value is not None and math.isfinite(cell.value)}
     if any("e" in cell.text for cell in numbers):
@@ -266,7 +254,7 @@ def _build_time_cells(comparison: Comparison, at: int, place: str) -> list[Cell]
 
 
 def build_headline_table(comparison: Comparison) -> Table:
-    """Return a row per plotted method: final loss, bytes per step, time to the target loss at up to 3 bandwidths."""
+    """Return a row per method: final loss, bytes per step, time to the target loss at up to 3 bandwidths."""
     target = comparison.target
     traffic = comparison.data.traffic
     is_timed = target.exists and comparison.has_simulated_time

@@ -25,6 +25,7 @@ from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
 from simdist.results.compare.margins import export_range
+from simdist.results.compare.missed_targets import list_misses
 from simdist.results.compare.rungs import Rung
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import list_bandwidths
@@ -74,6 +75,7 @@ from simdist.results.summary_tables.ladder import build_ladder_table, describe_o
 from simdist.results.summary_tables.partition import partition_table
 from simdist.results.summary_tables.runs import run_table
 from simdist.results.summary_tables.scaling import build_scaling_table, build_scaling_winner_table
+from simdist.results.summary_tables.timing_settings import build_timing_table
 from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.units import format_rate, parse_rate
 from simdist.url_redaction import redact_data
@@ -207,7 +209,7 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates = [mark_near_misses(table, comparison) for table in candidates]
     candidates.insert(1, build_fastest_table(comparison))
     candidates.insert(0, build_condition_table(comparison))
-    candidates.append(build_bottleneck_table(comparison))
+    candidates += [build_bottleneck_table(comparison), build_timing_table(comparison)]
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [*_build_scaling_tables(comparison), *(one.mark_origin(comparison.origin) for one in candidates if one.rows)]
@@ -254,6 +256,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
             for label, by_network in comparison.bottlenecks.items()
         },
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
+        "missed": list_misses(comparison),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
         | ({"metric": target.metric.column, "value": target.value} if target.metric else {})

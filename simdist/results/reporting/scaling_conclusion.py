@@ -8,7 +8,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from simdist.results.compare.comparison import MAX_SHOWN_METHODS, Comparison
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.conditions import TOLERANCE, summarize_differences
 from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.grouping import select_method_settings
@@ -101,8 +101,6 @@ def _describe_conditions(series: ScalingSeries) -> Iterator[str]:
     unequal = {workers: summarize_differences(own.data.differences) for workers, own in series.sizes.items()}
     for text in filter(None, dict.fromkeys(unequal.values())):
         yield f"On {_count_workers(at for at in unequal if unequal[at] == text)}, the methods are {text}."
-    if any(len(own.methods) > len(own.shown) for own in series.sizes.values()):
-        yield f"Only the baseline and the methods with the lowest final loss are shown, {MAX_SHOWN_METHODS} in all."
 
 
 def _describe_batches(series: ScalingSeries) -> str:
@@ -200,7 +198,7 @@ def _describe_target(series: ScalingSeries) -> Iterator[str]:
         if (sizes := [workers for workers in line if label not in series.sizes[workers].reaching])
     }
     if missed:
-        parts = [f"{join_labels(labels, limit=3)} on {sizes}" for sizes, labels in group_by_reason(missed).items()]
+        parts = [f"{join_labels(labels)} on {sizes}" for sizes, labels in group_by_reason(missed).items()]
         yield f"The target is missed by {'; '.join(parts)}."
 
 

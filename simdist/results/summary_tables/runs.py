@@ -23,7 +23,7 @@ SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
 
 
 def run_table(comparison: Comparison) -> Table:
-    """Return a table with one row per run; simulated times are given only for the runs drawn in figures."""
+    """Return a table with one row per run; simulated times are given only for each method's best setting."""
     target = comparison.target
     places = comparison.data.panel_networks
     header = ["run", "learning rate", "training loss of the last step", "final validation loss",

@@ -25,6 +25,7 @@ from simdist.files.block_files import StoredBlock
 from simdist.program import MeshShape
 from simdist.results.io.checkpoints import Checkpoint
 from simdist.results.io.recorder import STEPS_SCHEMA
+from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.builders import build_event_engine, is_paced
 from simdist.runs.checkpointing import RunCheckpointer, get_saved_parts
 from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
@@ -129,7 +130,7 @@ class EventRecord:
         return self.engine.write(self._value_loop.payload_refs, folder)
 
     def finish(self) -> dict[str, Any]:
-        return self.accounting.finish(self.session.trace)
+        return self.accounting.finish(self.session.trace) | summarize_buckets(self._timeline.buckets)
 
     def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
         session = self.session

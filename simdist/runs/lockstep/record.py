@@ -17,6 +17,7 @@ from simdist.results.io.operation_log import ProgramFile
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.schemas import MeshChange
 from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.builders import build_engine
 from simdist.runs.checkpointing import RunCheckpointer
 from simdist.runs.lockstep.trace_export import StepTracer
@@ -115,11 +116,13 @@ class LockstepRecord:
         session.restore_rows(rows, recorded.diagnostics)
 
     def finish(self) -> dict[str, Any]:
-        """Return extra ``summary.json`` entries if the run resumed on another device mesh, else an empty dict."""
+        """Return the ``summary.json`` entries for automatic buckets, and for a run that resumed on another mesh."""
         rows = self.session.recorder.steps
+        buckets = summarize_buckets(self.clock.buckets)
         if not (self.program.mesh_changes and rows):
-            return {}
+            return buckets
         return {
+            **buckets,
             "bottleneck_bytes_per_step": count_link_bytes([*self._traffic, self._count_traffic()], len(rows)),
             "sent_bytes_per_worker_per_step": sum(row["sent_bytes_per_worker"] for row in rows) / len(rows),
             "mesh_changes": [change.model_dump() for change in self.program.mesh_changes],

@@ -90,7 +90,7 @@ class BottleneckFinder:
         self.weigh = SteadySteps(**steady).weigh if steady else get_repetition(summary).count_occurrences
         self.largest_parameters = largest_parameters or {}
         self._recording = recording
-        self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed")
+        self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed", "diverged")
         self._last_step = last_step or (summary.get("steps") if self._is_cut_off else None)
         self._routing = RoutingCache()
         #: By the ``routes`` of :meth:`list_step_ends`, the shared results of the latest search.

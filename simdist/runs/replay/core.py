@@ -29,7 +29,6 @@ from simdist.runs.replay.lower_bound import check_lower_bound
 from simdist.runs.replay.recording import RecordedSteps, Replay, ReplayOptions
 from simdist.runs.timing_builders import describe_routing
 from simdist.scenario.timing_config import HasTimingConfig
-from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.shared_results import SharedResults
 
 
@@ -39,16 +38,13 @@ class RoutingCache:
     def __init__(self) -> None:
         self._routing: object = None
         self._shared = SharedResults()
-        #: By overlap policy, the task graphs, which do not depend on the network.
-        self._graphs: dict[tuple[type, str], dict[StepOps, StepGraph]] = {}
 
     def get(self, conditions: HasTimingConfig) -> SharedResults:
         """Return the results that hold for ``conditions``."""
         routing = describe_routing(conditions)
         if routing != self._routing:
             self._routing = routing
-            policy = type(conditions.overlap), repr(conditions.overlap)
-            self._shared = SharedResults(self._graphs.setdefault(policy, {}))
+            self._shared = SharedResults(self._shared.graphs)
         return self._shared
 
     def replay(self, recording: RecordedSteps, conditions: HasTimingConfig, **options: Any) -> Replay:

@@ -42,7 +42,7 @@ from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.reduced_clock import ReducedClock
-from simdist.timing.event.submissions import build_pattern_graph
+from simdist.timing.event.submissions import build_pattern_graphs
 from simdist.timing.event.types import Event, MeshGroups
 from simdist.timing.event.worker_roles import AsymmetryError, WorkerRoles
 from simdist.timing.graph.tasks import StepGraph
@@ -264,7 +264,7 @@ class EventSteps(RecordedSteps):
                 waves = tuple(filter(None, map(self.waves.__getitem__, indices)))
                 parts |= {tuple(map(id, part)): part for part in (split_at_receives(waves) if splits else [waves])}
             for part in parts.values():
-                yield build_pattern_graph(part, conditions.overlap, shared.graphs)
+                yield from build_pattern_graphs(part, conditions.overlap, shared.graphs)
 
         key = conditions.mesh.shape, repr(conditions.overlap), splits, last_step
         if key not in self._roles:
@@ -300,6 +300,7 @@ class EventReplay(ClockReplay):
             if not options.is_cut_off:  # otherwise the workers wait for one that has failed
                 raise
         accounting.finish(options.trace)
+        self.buckets = clock.buckets
         self._events = accounting.events
         self._step_ends = accounting.ends
         self._event_counts = accounting.event_counts

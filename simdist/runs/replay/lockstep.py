@@ -114,6 +114,7 @@ class LockstepReplay(ClockReplay):
         assert clock is not None
         clock.change_mesh(simulator)
         self._clock: LockstepClock | None = clock
+        self.buckets = clock.buckets
         self.times: list[StepTimes] = []
         self.extend(program)
         if options.trace is not None:

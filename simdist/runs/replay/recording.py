@@ -80,12 +80,14 @@ class Replay(ABC):
 
     Attributes:
         columns: the time columns of ``steps.parquet``.
+        buckets: by simulated step, from 1, the number that ``overlap.buckets: auto`` took, if it took one.
         error_seconds: by how much the duration of a steady period is uncertain.
         is_settled: False for the mean of periods whose times never came to repeat.
     """
 
     columns: dict[str, list[float]]
     network: Network
+    buckets: Mapping[int, int]
     error_seconds = 0.0
     is_settled = True
 

@@ -118,6 +118,7 @@ class SteadyReplay(Replay):
             return np.reshape(column[periods.start * steps : periods.stop * steps], (-1, steps))
 
         self.network = replayed.network
+        self.buckets = replayed.buckets
         self._replayed = replayed
         ends = [0.0, *replayed.columns["simulated_seconds"]]
         durations = select(np.diff(ends))

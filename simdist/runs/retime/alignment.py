@@ -12,9 +12,9 @@ from simdist.errors import InputError
 from simdist.results.compare.assumptions import find_subjects, flatten_assumptions, list_changes, select_retimings
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.compare.labels import join_labels
+from simdist.results.compare.link_use import LinkUse
 from simdist.results.compare.timings import key_without_bandwidth, list_bandwidths
 from simdist.results.io.run_reader import Run
-from simdist.runs.retime.bucket_choice import offer_one_bucket
 from simdist.runs.retime.inputs import read_timing_config
 from simdist.runs.retime.link_alignment import align_link_use
 from simdist.runs.retime.run_simulator import RunSimulator
@@ -47,7 +47,7 @@ def compare_alike(
 ) -> Comparison:
     """Compare runs under the requested or stored timing settings, and make equal the conditions that retiming can.
 
-    These are the model of GPU time, the overlap, the connections on the slow links, the bandwidths and the buckets.
+    These are the conditions of :func:`align_conditions`, and the bandwidths.
 
     Args:
         requested: see :func:`simdist.results.compare.assumptions.select_retimings`.
@@ -57,9 +57,7 @@ def compare_alike(
     is_one_point = 0 < len(requested) == len({folder.parent for folder in requested})
     kept = _list_rates(select_retimings(runs)) if is_one_point else []
     selected = _retime_unfinished(runs, select_retimings(runs, requested), simulator)
-    chosen = {*given, *(key for run in selected for key in run.changes)}
-    runs, gpu_sentence = align_gpu_times(selected, simulator)
-    runs, sentences, link_use = align_link_use(runs, simulator, chosen)
+    runs, alignment, link_use = align_conditions(selected, simulator, given)
     rates = [*kept, *_list_rates(runs)]
     own = {run.bandwidth for run in runs}
     # Bandwidths that the user chose on another network must not be outnumbered by added ones.
@@ -74,11 +72,26 @@ def compare_alike(
         shown = {part.path for run in comparison.shown_runs for part in run.budgets or [run]}
         runs = [_add_bandwidths(run, rates, simulator) if run.path in shown else run for run in runs]
         comparison = compare_runs(runs, target, by)
-    runs, bucket_sentence = offer_one_bucket(runs, simulator, given)
-    if bucket_sentence:
-        comparison = replace(compare_runs(runs, target, by), offers_one_bucket=True, bucket_note=bucket_sentence)
-    alignment = " ".join([gpu_sentence, *sentences, bucket_sentence]).strip()
     return replace(comparison, alignment=alignment, link_use=link_use)
+
+
+def align_conditions(
+    runs: Sequence[Run], simulator: RunSimulator, given: Collection[str]
+) -> tuple[list[Run], str, dict[Path, LinkUse]]:
+    """Give the runs one model of GPU time, one overlap policy and equally many connections on the slow links.
+
+    No other step of a report changes a timing setting, so all its times are those of the returned runs.
+
+    Args:
+        given: the dotted keys that the user has named. Their values stay, like those of stored retimings.
+
+    Returns:
+        The runs, the sentences that say what was changed, and the link use of each folder.
+    """
+    chosen = {*given, *(key for run in runs for key in run.changes)}
+    runs, gpu_sentence = _align_gpu_times(runs, simulator)
+    runs, sentences, link_use = align_link_use(runs, simulator, chosen)
+    return runs, " ".join([gpu_sentence, *sentences]).strip(), link_use
 
 
 def _retime_unfinished(stored: Sequence[Run], selected: Sequence[Run], simulator: RunSimulator) -> list[Run]:
@@ -111,7 +124,7 @@ def _add_bandwidths(run: Run, rates: Sequence[float], simulator: RunSimulator) -
     return run
 
 
-def align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list[Run], str]:
+def _align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list[Run], str]:
     """Time all passes on a GPU at the former default MFU if some runs have it, and return a sentence that says so.
 
     The reverse is impossible, because the recordings of releases with that default do not list their operators.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,18 +13,18 @@ from simdist.network.route_latency import count_latencies
 from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.labels import quote_label
-from simdist.results.compare.link_use import LinkUse, may_share_connections
+from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.timings import Timings
 from simdist.results.io.run_reader import Run, StepColumns
-from simdist.runs.retime.bucket_choice import may_change_buckets
 from simdist.runs.retime.crossovers import refine_crossovers
-from simdist.runs.retime.link_alignment import Changes, match_connections
+from simdist.runs.retime.link_alignment import Changes, find_shares, may_share_connections
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.compute.uncertainty import find_compute_range
 from simdist.timing.overlap import NoOverlap
+from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW
 from simdist.units import format_time
 
 #: One-way latency in seconds of a long-distance link, such as one across a continent.
@@ -48,21 +48,20 @@ class _Variation(NamedTuple):
 
     def build_changes(self, settings: Conditions, launched: bool) -> dict[str, Any]:
         value = self.choose(settings, launched)
-        return {} if value is None else {self.key: value}
+        if value is None:
+            return {}
+        return dict(AUTO_DATAFLOW) if value == AUTO_DATAFLOW.get(self.key) else {self.key: value}
 
 
-def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> list[Alternative]:
+def list_alternatives(comparison: Comparison) -> list[Alternative]:
     """Return the comparison with and without overlap, at both ends of the compute range and at a long latency.
 
     An assumption is left out if the runs already have it, or if it is what they compare.
-
-    Args:
-        given: the dotted keys that the user has named for this report.
     """
     if not comparison.lacks_losses:  # a method that is far from the target has no time under any assumption
         timed = {*comparison.reaching, *find_near_misses(comparison)}
         comparison = replace(comparison, shown=[method for method in comparison.shown if method.label in timed])
-    simulator = RunSimulator(estimates=True, offers_one_bucket=comparison.offers_one_bucket, shortcuts=True)
+    simulator = RunSimulator(estimates=True, shortcuts=True)
     settings = {}
     for method in comparison.shown:
         try:
@@ -72,30 +71,16 @@ def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> li
         except InputError as error:
             return [Alternative("under other assumptions", {}, None, _explain(quote_label(method.label), error))]
     subjects = find_subjects(comparison.shown_runs)
-    shares_connections = may_share_connections({*given, *subjects})
     alternatives = []
     variations = [*_list_variations([*settings.values()], simulator.sends_updates)]
     for variation in track(variations, "Testing other assumptions"):
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
             if variation.key not in subjects and any(changes.values()):
-                is_far = variation.key == "network.latency" and may_change_buckets(comparison.shown_runs, given)
-                adds_calls = any(
-                    settings[run].compute.eager_costs and simulator.has_buckets(run, own) > simulator.has_buckets(run)
-                    for run, own in changes.items()
-                )
-                base = _offer_one_bucket(comparison) if is_far or adds_calls else comparison
-                alternatives.append(_apply(variation, changes, base, simulator, shares_connections))
+                alternatives.append(_apply(variation, changes, comparison, simulator))
         except InputError as error:
             alternatives.append(Alternative(variation.name, {}, None, _explain("the runs", error)))
     return alternatives
-
-
-def _offer_one_bucket(comparison: Comparison) -> Comparison:
-    if comparison.offers_one_bucket:
-        return comparison
-    sentence = "Each method gets the better of its own overlap.buckets and one."
-    return replace(comparison, offers_one_bucket=True, alignment=f"{comparison.alignment} {sentence}".strip())
 
 
 def _explain(subject: str, error: InputError) -> str:
@@ -137,15 +122,14 @@ def _lengthen_latency(settings: Conditions, launched: bool) -> str | None:
     return format_time(float(f"{LONG_LATENCY / count:.2g}"))
 
 
-def _apply(
-    variation: _Variation, changes: Changes, comparison: Comparison, simulator: RunSimulator, shares_connections: bool
-) -> Alternative:
-    """Return the comparison with each run's ``changes``, and with equal connections if these make that matter."""
-    simulator = simulator.offer_one_bucket(comparison.offers_one_bucket)
+def _apply(variation: _Variation, changes: Changes, comparison: Comparison, simulator: RunSimulator) -> Alternative:
+    """Return the comparison with each run's ``changes``."""
     first, *others = filter(None, changes.values())
     stated = first if all(other == first for other in others) else {}
-    shared = match_connections(changes, simulator) if shares_connections else {}
-    changes = {run: {**one, **shared.get(run, {})} for run, one in changes.items()}
+    if variation.key == "overlap.policy" and may_share_connections(changes):  # the policy decides a method's own
+        changes = {run: {**one, CONNECTIONS_KEY: None} for run, one in changes.items()}
+        shares = find_shares(changes, simulator)
+        changes = {run: {**one, CONNECTIONS_KEY: shares.get(run)} for run, one in changes.items()}
     common = comparison.timings.common
     steps: dict[Run, dict[float, StepColumns]] = {}
     own: dict[Run, StepColumns] = {}

@@ -29,7 +29,6 @@ def refine_crossovers(
     Args:
         changes: the overrides under which the comparison's times were simulated, by run.
     """
-    simulator = simulator.offer_one_bucket(comparison.offers_one_bucket)
     failed: set[str] = set()
     for _ in range(MAX_PROBES):
         probe = next(((rate, labels) for rate, labels in _list_probes(comparison) if not labels & failed), None)

@@ -17,6 +17,7 @@ from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.registry import to_absolute_import_path
+from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.io.operation_log import ProgramFile, StepCycle, read_program
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Run
@@ -71,7 +72,8 @@ def read_shown_config(run: Run, given: Mapping[str, Iterable[Any]] | None = None
     if run.timed_path != run.recorded_path:
         data = upgrade_stored_scenario({**run.saved, **read_yaml(run.timed_path / "network.yaml")})
         settings = override(settings, {key: data[key] for key in TIMING_SECTIONS if key in data})
-    return override(settings, run.changes)
+    shared = {CONNECTIONS_KEY: run.connections} if run.connections else {}
+    return override(settings, {**run.changes, **shared})
 
 
 def was_launched(run: Path) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import has_windows
@@ -13,57 +15,65 @@ from simdist.results.compare.assumptions import find_subjects, format_changes
 from simdist.results.compare.conditions import CONNECTIONS, OVERLAP, Condition, identify_without, is_declared
 from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import join_labels
-from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, may_share_connections
+from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, count_most_connections
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.io.run_reader import Run
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.runs.retime.run_simulator import RunSimulator
-from simdist.scenario.overrides import override
 from simdist.timing.overlap import FSDP, Dataflow, NoOverlap, Overlap
+from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW, chooses_buckets
+from simdist.timing.overlap.dataflow import AUTO
 
 #: Overrides of timing settings, by run.
 Changes: TypeAlias = "Mapping[Run, Mapping[str, Any]]"
+Change = TypeVar("Change")
 
 
 def align_link_use(
     runs: Sequence[Run], simulator: RunSimulator, given: Collection[str]
 ) -> tuple[list[Run], list[str], dict[Path, LinkUse]]:
-    """Give every method the overlap and the connections of the one that has the most.
+    """Give every method the overlap policy and the connections of the one that has the most.
 
     Args:
         given: the dotted keys that the user has named for this report. Their values stay.
 
     Returns:
-        The runs, a sentence for each condition that was made equal, and the link use that each folder then has.
+        The runs, a sentence for each condition whose change affects their times, and the link use of each folder.
     """
     if len(_group_methods(runs)) < 2:
         return [*runs], [], {}
-    kept = {*given, *find_subjects(runs)}
     sentences = []
-    if not is_declared(kept, ("overlap",)) and (changes := _match_overlap(runs, simulator)):
-        policy = ", ".join(format_changes(next(iter(changes.values()))))
-        runs, who = _apply(runs, changes, simulator)
+    if not is_declared({*given, *find_subjects(runs)}, ("overlap",)) and (changes := _match_overlap(runs, simulator)):
+        policy = ", ".join(dict.fromkeys(text for own in changes.values() for text in format_changes(own)))
+        runs, who = _apply(runs, changes, simulator.retime)
         sentences += _state(OVERLAP, who, policy, "overlap.policy=VALUE")
-    rate = max((rate for run in runs for rate in list_bandwidths(run)), default=None)
-    changes = match_connections({run: {} for run in runs}, simulator)
-    is_limited = any(_gains(run, own, rate, simulator) for run, own in changes.items())
-    if is_limited and may_share_connections(kept):
-        runs, who = _apply(runs, changes, simulator)
+    shares = find_shares({run: {} for run in runs}, simulator)
+    if may_share_connections(runs):
+        runs, who = _apply(runs, shares, partial(_give_connections, simulator))
         sentences += _state(CONNECTIONS, who, f"more TCP windows ({CONNECTIONS_KEY})", f"{CONNECTIONS_KEY}=1")
+    # Connections that remain unequal are a difference only if they change a time.
+    is_limited = not any(run.connections for run in runs) and any(_gains(*one, simulator) for one in shares.items())
     uses = {run.path: simulator.measure_link_use(run) for run in runs}
     return [*runs], sentences, {path: use if is_limited else LinkUse(use.overlaps) for path, use in uses.items()}
 
 
-def match_connections(changes: Changes, simulator: RunSimulator) -> dict[Run, dict[str, float]]:
-    """Return the overrides that give each method the connections of the one with the most, under ``changes``."""
-    methods = {}
-    for runs in _group_methods([*changes]):
-        with suppress(InputError):  # the report says why a run cannot be simulated, next to its utilization
-            settings = override(simulator.read_settings(runs[0]), changes[runs[0]])
-            if has_windows(settings.network, settings.workers):
-                methods[tuple(runs)] = simulator.measure_link_use(runs[0], changes[runs[0]])
-    most = max((use.connections or 0.0 for use in methods.values()), default=0.0)
-    return {run: own for runs, use in methods.items() if (own := use.match_connections(most)) for run in runs}
+def may_share_connections(runs: Iterable[Run]) -> bool:
+    """Return whether no run has a ``network.parallel_connections`` of the user's, from training or from a retiming."""
+    return all(run.conditions["network"].get("parallel_connections") is None for run in runs)
+
+
+def find_shares(changes: Changes, simulator: RunSimulator) -> dict[Run, float]:
+    """Return the ``network.parallel_connections`` that runs need, under their ``changes``, for equal connections."""
+    uses = {tuple(runs): simulator.measure_link_use(runs[0], changes[runs[0]]) for runs in _group_methods([*changes])}
+    most = count_most_connections(uses.values())
+    return {run: share for runs, use in uses.items() if (share := use.match_connections(most)) for run in runs}
+
+
+def _give_connections(simulator: RunSimulator, run: Run, connections: float) -> Run:
+    """Return the run with so many connections on every link. Its times stay if its own links have no TCP windows."""
+    shared = replace(run, connections=connections)
+    settings = simulator.read_settings(run)
+    return simulator.retime(shared, {}) if has_windows(settings.network, settings.workers) else shared
 
 
 def _group_methods(runs: Sequence[Run]) -> list[list[Run]]:
@@ -76,7 +86,7 @@ def _group_methods(runs: Sequence[Run]) -> list[list[Run]]:
 
 
 def _match_overlap(runs: Sequence[Run], simulator: RunSimulator) -> dict[Run, dict[str, Any]]:
-    """Return the overrides that give all runs the policy that overlaps the most, if their overlap differs."""
+    """Return the overrides that give all runs the policy that overlaps the most. A run keeps its own buckets."""
     scenarios = [run for run in runs if not run.launched]
     try:
         policies = {run: simulator.read_settings(run).overlap for run in scenarios}
@@ -89,38 +99,59 @@ def _match_overlap(runs: Sequence[Run], simulator: RunSimulator) -> dict[Run, di
     if any(best.problem(simulator.read_settings(run).mesh.shards, True) for run in scenarios):
         best = FSDP()  # it suits every mesh
     if {*achieved.values()} >= {False, True} and not best.overlaps_updates:
-        changes = {"overlap.policy": Dataflow().policy}
         # An earlier release recorded no dependencies, so its runs may gain nothing.
-        if any(simulator.measure_link_use(run, changes).overlaps for run in scenarios if achieved[run] is False):
-            best = Dataflow()
-    keys = {"policy", *(key for one in policies.values() for key in one.model_dump(exclude_defaults=True))}
-    changes = {f"overlap.{key}": value for key, value in best.model_dump(mode="json", include=keys).items()}
-    return {run: changes for run, policy in policies.items() if policy != best}
+        late = (run for run in scenarios if achieved[run] is False)
+        if any(simulator.measure_link_use(run, AUTO_DATAFLOW).overlaps for run in late):
+            best = Dataflow(buckets=AUTO)
+    keys = {"policy", *(key for one in (best, *policies.values()) for key in one.model_dump(exclude_defaults=True))}
+    changes = {}
+    for run, policy in policies.items():
+        kept = {"buckets"} if isinstance(policy, Dataflow) else set()
+        if policy.model_dump(exclude=kept) != best.model_dump(exclude=kept):
+            values = best.model_dump(mode="json", include=keys - kept)
+            changes[run] = {f"overlap.{key}": value for key, value in values.items()}
+    return changes
 
 
-def _rank_overlap(policy: Overlap) -> tuple[bool, bool, int, int, str]:
+def _rank_overlap(policy: Overlap) -> tuple[bool, bool, bool, int, int, str]:
     """Order policies by how much they overlap. Their text breaks ties, so that the order of the runs does not."""
-    buckets = policy.buckets if isinstance(policy, Dataflow) else 0
-    return policy.overlaps_updates, not isinstance(policy, NoOverlap), buckets, policy.gathered_ahead, repr(policy)
+    buckets = policy.max_buckets if isinstance(policy, Dataflow) else 0
+    overlaps = not isinstance(policy, NoOverlap)
+    return policy.overlaps_updates, overlaps, chooses_buckets(policy), buckets, policy.gathered_ahead, repr(policy)
 
 
-def _gains(run: Run, changes: Mapping[str, Any], rate: float | None, simulator: RunSimulator) -> bool:
-    """Return whether overrides shorten a run at a bandwidth, or might if it cannot be simulated."""
-    link = {} if rate is None or run.bandwidth is None else {"network.bandwidth": rate}
+def _gains(run: Run, connections: float, simulator: RunSimulator) -> bool:
+    """Return whether more connections shorten a run at its highest bandwidth, or might if it cannot be simulated."""
+    settings = simulator.read_settings(run)
+    if not has_windows(settings.network, settings.workers):
+        return False
+    link = {} if run.bandwidth is None else {"network.bandwidth": max(list_bandwidths(run))}
     try:
-        before, after = (simulator.simulate(run, {**link, **one})["simulated_seconds"][-1] for one in ({}, changes))
+        before = simulator.simulate(run, link)["simulated_seconds"][-1]
+        after = simulator.simulate(run, {**link, CONNECTIONS_KEY: connections})["simulated_seconds"][-1]
     except InputError:
         return True
     return bool(before > (1 + TIE_TOLERANCE) * after)
 
 
-def _apply(runs: Sequence[Run], changes: Changes, simulator: RunSimulator) -> tuple[list[Run], list[str]]:
-    """Return the runs under their overrides, and the labels of those that changed; none unless all can."""
+def _apply(
+    runs: Sequence[Run], changes: Mapping[Run, Change], change: Callable[[Run, Change], Run]
+) -> tuple[list[Run], list[str]]:
+    """Return the runs with their ``changes``, and the labels of those whose results change; none unless all can."""
     try:
-        retimed = {run: simulator.retime(run, own) for run, own in changes.items()}
+        changed = {run: change(run, own) for run, own in changes.items()}
     except InputError:  # the conclusion then says that the runs differ
         return [*runs], []
-    return [retimed.get(run, run) for run in runs], [group[0].label for group in _group_methods([*retimed])]
+    named = [run for run, new in changed.items() if new.scenario != run.scenario or _differ_in_time(run, new)]
+    return [changed.get(run, run) for run in runs], [group[0].label for group in _group_methods(named)]
+
+
+def _differ_in_time(run: Run, other: Run) -> bool:
+    before, after = ([one.steps, *list_bandwidths(one).values()] for one in (run, other))
+    ends = [
+        (old["simulated_seconds"][-1], new["simulated_seconds"][-1]) for old, new in zip(before, after, strict=True)
+    ]
+    return not all(math.isclose(*pair) for pair in ends)
 
 
 def _state(condition: Condition, labels: Sequence[str], change: str, opposite: str) -> list[str]:

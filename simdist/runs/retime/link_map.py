@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import count, islice
 from operator import itemgetter
-from typing import Any
 
 import numpy as np
 
@@ -16,23 +15,20 @@ from simdist.machine.progress_bars import track
 from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS
 from simdist.network.route_latency import count_latencies
-from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import quote_label
 from simdist.results.compare.link_map import LinkMap, MethodTimes
 from simdist.results.compare.link_surface import ACCURACY, Patch, Span, fit_patches
-from simdist.results.compare.link_use import may_share_connections
-from simdist.results.compare.loss_metrics import read_paid_seconds, value_at_targets
+from simdist.results.compare.loss_metrics import UNSENT_SECONDS, read_paid_seconds, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.winners import count_choices
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column
-from simdist.runs.retime.bucket_choice import may_change_buckets
-from simdist.runs.retime.link_alignment import match_connections
-from simdist.runs.retime.run_simulator import BUCKETS_KEY, RunSimulator
+from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.link_rates import depends_on_bandwidth
 from simdist.scenario.overrides import override
+from simdist.timing.overlap.bucket_choice import BUCKETS_KEY
 
 #: The links that a reader may ask for, and those that a map shows. Both are widened to the report's own.
 _RATES = (1e5, 1e12)
@@ -41,22 +37,20 @@ _DRAWN_LATENCIES = (1e-4, 0.3)
 #: A map of runs with one bandwidth reaches this factor to either side.
 _DRAWN_FACTOR = 30
 #: The most operations over all methods and links, as :meth:`RunSimulator.count_work` counts them: about 15 s.
-MAX_WORK = 800_000
+MAX_WORK = 1_600_000
 #: The simulations that a convex time may need, and the most that any gets.
 _MIN_SIMULATIONS = 40
 _MAX_SIMULATIONS = 300
+#: The most kinds of steps that are fitted separately.
+_MAX_KINDS = 4
 
 
-def add_link_map(comparison: Comparison, given: Collection[str] = ()) -> Comparison:
-    """Add the times on any link if several choices compete, or else the reason why there are none.
-
-    Args:
-        given: the dotted keys that the user has named for this report.
-    """
+def add_link_map(comparison: Comparison) -> Comparison:
+    """Add the times on any link if several choices compete, or else the reason why there are none."""
     if comparison.lacks_losses or count_choices(comparison) < 2:
         return comparison
     try:
-        return replace(comparison, link_map=_LinkMapper(comparison, given).build())
+        return replace(comparison, link_map=_LinkMapper(comparison).build())
     except SimdistError as error:
         return replace(comparison, link_obstacle=str(error).partition(";")[0])
 
@@ -65,30 +59,34 @@ def _widen(span: Sequence[float], *values: float) -> Span:
     return min(*span, *values), max(*span, *values)
 
 
+def _mask_steps(steps: StepColumns, mask: Column) -> StepColumns:
+    """Return a run's columns as if the steps outside a mask took no time."""
+    masked = {name: mask * steps[name] for name in ("compute_seconds", UNSENT_SECONDS) if name in steps}
+    return {**steps, **masked, "simulated_seconds": np.cumsum(mask * np.diff(steps["simulated_seconds"], prepend=0.0))}
+
+
 class _LinkMapper:
     """Simulates the methods of a comparison on other links. Raises InputError if one does not allow that."""
 
-    def __init__(self, comparison: Comparison, given: Collection[str]) -> None:
+    def __init__(self, comparison: Comparison) -> None:
         self._comparison = comparison
         self._simulator = simulator = RunSimulator(shortcuts=True)
         self._route_links = {run: self._check(run, one.label) for one in comparison.shown for run in one.runs}
-        runs = comparison.shown_runs
-        subjects = find_subjects(runs)
         spread = {run: links for run, links in self._route_links.items() if links}
         own = {links * simulator.read_settings(run).network.latency for run, links in spread.items()}
         if len(own) != 1 or not comparison.timings.common:
             raise InputError("the methods share no link")
-        #: The work beyond every method's least. Most times are regular, which leaves it to those that are not.
-        self._spare_work = MAX_WORK - _MIN_SIMULATIONS * simulator.count_work(runs)
+        self._splits = {method: self._split_steps(method) for method in comparison.shown}
+        fits = {method: len(masks) * len(variants) for method, (masks, variants) in self._splits.items()}
+        work = sum(times * simulator.count_work(method.runs) for method, times in fits.items())
+        #: The work beyond every fit's least. Most times are regular, which leaves it to those that are not.
+        self._spare_work = MAX_WORK - _MIN_SIMULATIONS * work
         if self._spare_work < 0:
             raise InputError("these runs are too large to simulate on many links")
         [self._latency] = own
         self._rates = _widen(_RATES, *comparison.timings.common)
         self._latencies = _widen(_LATENCIES, self._latency)
         self._losses = np.array(choose_target_stops(comparison))
-        self._offers_one_bucket = may_change_buckets(runs, given)
-        far = {run: {"network.latency": _LATENCIES[1]} for run in runs}
-        self._connections = match_connections(far, simulator) if may_share_connections({*given, *subjects}) else {}
 
     def _check(self, run: Run, label: str) -> float:
         """Return how often the run's longest route adds ``network.latency``."""
@@ -115,9 +113,7 @@ class _LinkMapper:
         around = max(rates[0] / _DRAWN_FACTOR, self._rates[0]), min(rates[0] * _DRAWN_FACTOR, self._rates[1])
         links, *others = {*self._route_links.values()} - {0}
         notes = [f"Times are interpolated to within {ACCURACY:.0%}, so a smaller lead names no winner."]
-        if self._offers_one_bucket:
-            notes.append("Each method gets the better of its own number of buckets and one.")
-        if self._connections:
+        if any(run.connections for run in comparison.shown_runs):
             notes.append("All methods get equally many TCP windows.")
         return LinkMap(
             methods,
@@ -133,15 +129,33 @@ class _LinkMapper:
     def _map_method(self, method: Method) -> MethodTimes:
         stored = {run: run.steps for run in method.runs}
         losses = self._losses[np.isfinite(self._time_targets(stored, self._losses)).all(axis=1)]
-        variants = [self._fit(method, losses, {})]
-        if self._offers_one_bucket and self._simulator.has_buckets(method.runs[0]):
-            variants.append(self._fit(method, losses, {BUCKETS_KEY: 1}))
+        masks, variants = self._splits[method]
+        parts = [
+            [patch for changes in variants for patch in self._fit(method, losses, mask, changes)] for mask in masks
+        ]
         indices = count(2)
         targets = {float(loss): [*islice(indices, len(method.runs))] for loss in losses}
-        return MethodTimes(variants, targets, [*islice(indices, len(self._time_curve(method, stored)))])
+        return MethodTimes(parts, targets, [*islice(indices, len(self._time_curve(method, stored)))])
 
-    def _fit(self, method: Method, losses: Column, changes: Mapping[str, Any]) -> list[Patch]:
-        simulate = cache(partial(self._simulate, method, losses, changes))
+    def _split_steps(self, method: Method) -> tuple[list[dict[Run, Column]], list[dict[str, int]]]:
+        """Return masks of a method's steps, and overrides such that each mask's time is the least under any of them.
+
+        That holds for ``overlap.buckets: auto``, whose own time is too far from convex for a few planes.
+        """
+        found = {run: self._simulator.classify_steps(run) for run in method.runs}
+        kinds = [*dict.fromkeys(kind for own in found.values() for kind in own or () if kind)]
+        if None in found.values() or not 0 < len(kinds) <= _MAX_KINDS:
+            return [{}], [{}]
+        places = {kind: place for place, kind in enumerate(kinds)}
+        indices = {run: np.array([places[kind] if kind else 0 for kind in own or ()]) for run, own in found.items()}
+        masks = [{run: own == place for run, own in indices.items()} for place in places.values()]
+        counts = sorted({buckets for kind in kinds for buckets in kind.counts})
+        return masks if kinds[1:] else [{}], [{BUCKETS_KEY: buckets} for buckets in counts]
+
+    def _fit(
+        self, method: Method, losses: Column, masks: Mapping[Run, Column], changes: Mapping[str, int]
+    ) -> list[Patch]:
+        simulate = cache(partial(self._simulate, method, losses, masks, changes))
         settings = override(self._simulator.read_settings(method.runs[0]), {"network.latency": 0.0})
         # Times can jump where the default TCP window starts to apply.
         start = LONG_ROUND_TRIP_SECONDS / 2 - measure_longest_latency(settings.network, settings.workers)
@@ -159,13 +173,20 @@ class _LinkMapper:
         return patches
 
     def _simulate(
-        self, method: Method, losses: Column, changes: Mapping[str, Any], rate: float, latency: float
+        self,
+        method: Method,
+        losses: Column,
+        masks: Mapping[Run, Column],
+        changes: Mapping[str, int],
+        rate: float,
+        latency: float,
     ) -> Column:
-        """Return the times that :class:`MethodTimes` describes, on one link."""
+        """Return the times that :class:`MethodTimes` describes on one link, counting only the steps of ``masks``."""
         tables = {}
         for run in method.runs:
             link = {"network.bandwidth": rate, "network.latency": latency / (self._route_links[run] or 1)}
-            tables[run] = self._simulator.simulate(run, {**self._connections.get(run, {}), **changes, **link})
+            steps = self._simulator.simulate(run, {**changes, **link})
+            tables[run] = _mask_steps(steps, masks[run]) if masks else steps
         step = np.mean([steps["simulated_seconds"][-1] / len(steps["step"]) for steps in tables.values()])
         compute = np.mean([steps["compute_seconds"].mean() for steps in tables.values()])
         return np.array([step, compute, *self._time_targets(tables, losses).flat, *self._time_curve(method, tables)])

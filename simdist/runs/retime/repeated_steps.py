@@ -6,8 +6,8 @@ therefore simulated until all workers and transfers advance by the same time in 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from simdist.results.io.repetition import Repetition
 from simdist.results.io.retimed_tables import LedgerTable, to_byte_counts
 from simdist.results.io.schemas import Column
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.mesh_history import MeshTraffic
 from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.replay.lower_bound import check_lower_bound
@@ -38,6 +39,19 @@ _TOLERANCE = 1e-10
 _MAX_TRACED_OPERATIONS = 3000
 
 
+class RunTimes(NamedTuple):
+    """The times of all steps of a run on one network.
+
+    Attributes:
+        sample: the number of steps that they are estimated from; None if they are exact.
+        buckets: the entries of ``summary.json`` for ``overlap.buckets: auto``.
+    """
+
+    columns: dict[str, Column]
+    sample: int | None
+    buckets: Mapping[str, Any]
+
+
 class RepeatedSteps:
     """A run that is given by a recording and the repetition of some of its steps."""
 
@@ -46,19 +60,18 @@ class RepeatedSteps:
         self.repetition = repetition
         self._cache = RoutingCache()
 
-    def simulate_times(
-        self, conditions: HasTimingConfig, simulator: StepSimulator | None = None
-    ) -> tuple[dict[str, Column], int | None]:
-        """Return the time columns of all steps, and the number of steps that they are estimated from, if not exact."""
+    def simulate_times(self, conditions: HasTimingConfig, simulator: StepSimulator | None = None) -> RunTimes:
+        """Return the times of all steps."""
         times, rest = self._simulate_until_steady(conditions, simulator or self._build_simulator(conditions))
         columns = {name: rest.expand(np.array(times.columns[name])) for name in STEP_TIME_COLUMNS}
         columns["simulated_seconds"] = rest.expand_totals(np.array(times.columns["simulated_seconds"]))
-        return columns, rest.period if rest.sampled else None
+        buckets = summarize_buckets(times.buckets, rest.count_occurrences)
+        return RunTimes(columns, rest.period if rest.sampled else None, buckets)
 
     def estimate_ends(self, conditions: HasTimingConfig) -> Column:
         """Return the cumulative seconds of all steps: [steps]. An event-driven run repeats its recorded cycle."""
         if not isinstance(self.recording.stored, EventLog):
-            return self.simulate_times(conditions)[0]["simulated_seconds"]
+            return self.simulate_times(conditions).columns["simulated_seconds"]
         replayed = self._cache.replay(self.recording, conditions, shortcuts=True)
         return self.repetition.expand_totals(np.array(replayed.columns["simulated_seconds"]))
 
@@ -77,7 +90,7 @@ class RepeatedSteps:
         recorded = replay(self.recording, conditions, simulator=simulator, trace=trace)
         ledger = recorded.ledger
         recorded_ends = np.array(recorded.columns["simulated_seconds"])
-        columns, sample = self.simulate_times(conditions, simulator)
+        columns, sample, buckets = self.simulate_times(conditions, simulator)
         table: dict[str, Any] = ledger.columns()
         steps = np.array(table["step"], dtype=np.int64)
         sent = np.zeros(len(recorded_ends), dtype=np.int64)
@@ -96,11 +109,12 @@ class RepeatedSteps:
             trace,
             conditions,
             [traffic],
+            buckets,
             {"sent_bytes_total": total, "estimated_from_steps": sample},
             replayed=recorded,
         )
 
-    def approximate_times(self, conditions: HasTimingConfig) -> tuple[dict[str, Column], int | None]:
+    def approximate_times(self, conditions: HasTimingConfig) -> RunTimes:
         """Return :meth:`simulate_times` faster, but not to the last bit."""
         return self.simulate_times(conditions, self._build_simulator(conditions, shortcuts=True))
 

@@ -25,6 +25,7 @@ from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json, read_numeric_column, read_table
 from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.results.io.taken_buckets import replace_buckets, summarize_buckets
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.replay.bottleneck import Bottleneck
@@ -86,7 +87,7 @@ class RecordedRun(ABC):
 
     def summarize(self, priced: ReplayResult) -> dict[str, Any]:
         """Return the contents of ``summary.json`` for a replay of the run under other timing settings."""
-        summary = {**self.summary, **priced.summarize()}
+        summary = replace_buckets(self.summary, {}) | priced.summarize()
         if memory := summary.get("peak_memory"):
             summary["peak_memory"] = assess_memory(memory, priced.conditions.compute)
         if "caveats" in summary:
@@ -165,8 +166,9 @@ class RecordedLockstepRun(RecordedRun):
             MeshTraffic(phase.conditions, phase.replayed.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
         ]
+        buckets = summarize_buckets(phases[-1].replayed.buckets)  # the phases share a clock
         result = ReplayResult(
-            columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic
+            columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic, buckets
         )
         return result if len(phases) > 1 else replace(result, replayed=phases[0].replayed, ledger=cached.ledger)
 
@@ -252,9 +254,9 @@ class RecordedEventRun(RecordedRun):
         columns["sent_bytes_total"] = list(accumulate(sent))
         columns["sent_bytes_per_worker"] = [size / conditions.workers for size in sent]
         traffic = MeshTraffic(conditions, replayed.network, ledger.count_transfers())
-        result = ReplayResult(
-            columns, LedgerTable(ledger), times, ledger.sha256(), trace, conditions, [traffic], replayed=replayed
-        )
+        transfers = LedgerTable(ledger), times, ledger.sha256()
+        buckets = summarize_buckets(replayed.buckets)
+        result = ReplayResult(columns, *transfers, trace, conditions, [traffic], buckets, replayed=replayed)
         if not self._launched:
             return result
         rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]
@@ -266,7 +268,7 @@ class RecordedEventRun(RecordedRun):
         return replace(result, headline=headline, steady=(steady, traffic))
 
     def _replay(self, conditions: Conditions, trace: PerfettoTrace | None) -> Replay:
-        is_cut_off = self.summary.get("status") in ("stopped", "interrupted", "failed")
+        is_cut_off = self.summary.get("status") in ("stopped", "interrupted", "failed", "diverged")
         last_step = len(self.steps.step_numbers) if is_cut_off else None
         replayed = self._cache.replay(
             self._recording, conditions, trace=trace, last_step=last_step, is_cut_off=is_cut_off

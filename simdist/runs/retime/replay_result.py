@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,6 +30,7 @@ class ReplayResult:
         sha256: the ledger's hash.
         trace: a trace of the first steps, if requested.
         traffic: the network and the transfers of each mesh that the run used.
+        buckets: the entries of ``summary.json`` for ``overlap.buckets: auto``.
         headline: the entries of ``summary.json`` that only a launched script or an imported run has.
         steady: for a launched script, the steps that give its step time, and their transfers.
         replayed: the replay of the recorded steps, unless the run changed its mesh.
@@ -43,6 +44,7 @@ class ReplayResult:
     trace: PerfettoTrace | None
     conditions: HasTimingConfig
     traffic: Sequence[MeshTraffic]
+    buckets: Mapping[str, Any]
     headline: dict[str, Any] = field(default_factory=dict)
     steady: tuple[SteadySteps, MeshTraffic] | None = None
     replayed: Replay | None = None
@@ -76,5 +78,6 @@ class ReplayResult:
             "sent_bytes_per_worker_per_step": sum(sent) / len(sent),
             **self.table.padding,
             "ledger_sha256": self.sha256,
+            **self.buckets,
             **self.headline,
         }

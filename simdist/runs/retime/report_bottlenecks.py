@@ -14,7 +14,7 @@ from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import open_recording
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_recording, read_shown_config, reject_time_overflow
-from simdist.runs.retime.run_simulator import MAX_ESTIMATED_WAVES, RunSimulator
+from simdist.runs.retime.run_simulator import MAX_ESTIMATED_WAVES
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 
@@ -33,14 +33,12 @@ def add_bottlenecks(comparison: Comparison) -> Comparison:
     changes = {rate_label(rate): {"network.bandwidth": rate} for rate in (*common[:1], *common[-1:])}
     changes = changes or {OWN_NETWORK: {}}
     found: dict[str, dict[str, StepLimit]] = {}
-    simulator = RunSimulator(offers_one_bucket=comparison.offers_one_bucket)
     for label, run in comparison.first_runs.items():
         # The report says why a run cannot be simulated, next to its utilization.
         with suppress(InputError), reject_time_overflow(run.path):
             settings = read_shown_config(run)
             finder = _build_finder(run, settings)
-            own = {name: {**change, **simulator.choose_buckets(run, change)} for name, change in changes.items()}
-            found[label] = {name: finder.find(override(settings, change)) for name, change in own.items()}
+            found[label] = {name: finder.find(override(settings, change)) for name, change in changes.items()}
     highest = [*changes][-1]
     notes = [*comparison.notes]
     for limit, (cause, setting) in _CONNECTION_LIMITS.items():

@@ -63,7 +63,7 @@ def prepare_report_runs(
 
 
 def _can_retime(run: Run) -> bool:
-    return run.finished or run.launched or run.summary.get("status") == "stopped"
+    return run.finished or run.diverged or run.launched or run.summary.get("status") == "stopped"
 
 
 def _copy_to_sites(

@@ -5,10 +5,9 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from copy import copy
 from dataclasses import replace
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -16,24 +15,23 @@ from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.results.compare.budgets import merge_totals
-from simdist.results.compare.link_map import MIN_BUCKET_GAIN
 from simdist.results.compare.link_use import LinkUse, measure_link_use
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
+from simdist.results.io.taken_buckets import replace_buckets
 from simdist.runs.replay.bandwidth_curve import TOLERANCE, BandwidthCurve
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
-from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.runs.retime.repeated_steps import RepeatedSteps, RunTimes
 from simdist.runs.retime.unsent_averages import time_exchange
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
-from simdist.timing.overlap import Dataflow
+from simdist.timing.overlap.bucket_choice import ExchangeKind, classify_exchange
 from simdist.timing.overlap.bucket_stages import crosses_replicas
 
-BUCKETS_KEY = "overlap.buckets"
 #: An event-driven run with more waves over all workers is not retimed, because each bandwidth would take seconds.
 MAX_WAVES = 200_000
 #: The same for the simulated part of an estimate, of which a report needs about twenty for each method.
@@ -45,9 +43,6 @@ _CYCLES = 16
 #: So many rows of the result cost as much as simulating one operation.
 _ROWS_PER_OPERATION = 10
 
-#: The time columns of a run, and the number of steps that they are estimated from, if they are not exact.
-_Times: TypeAlias = "tuple[Mapping[str, Column], int | None]"
-
 
 class RunSimulator:
     """Retimes runs without writing anything. Runs with equal recordings, as seeds often are, share simulations.
@@ -58,8 +53,6 @@ class RunSimulator:
         estimates: whether the first cycles of an event-driven run stand for its other steps, as in a search over
             bandwidths. The result is scaled to the run's known times, and only ``simulated_seconds`` follows the
             overrides.
-        offers_one_bucket: whether the runs' known times, and so all others, are the better of those with their own
-            number of buckets and with one.
         shortcuts: whether lockstep times may differ from a retiming's in their last bits, which is faster.
 
     Attributes:
@@ -67,39 +60,31 @@ class RunSimulator:
             with the backward pass.
     """
 
-    def __init__(self, estimates: bool = False, offers_one_bucket: bool = False, shortcuts: bool = False) -> None:
+    def __init__(self, estimates: bool = False, shortcuts: bool = False) -> None:
         self.sends_updates = False
         self._estimates = estimates
         self._shortcuts = shortcuts
-        self._offers_one_bucket = offers_one_bucket
-        self._known_offer = offers_one_bucket
         #: Returns the timing settings under which a run is shown.
         self.read_settings = cache(read_shown_config)
         self._overridden: dict[tuple[Run, str], Conditions] = {}
         self._keys: dict[Run, Hashable] = {}
         self._steps: dict[Hashable, RepeatedSteps] = {}
         self._link_use: dict[Hashable, LinkUse] = {}
-        self._recordings: dict[Hashable, Callable[[Conditions], _Times]] = {}
-        self._times: dict[tuple[Hashable, str], _Times] = {}
+        self._recordings: dict[Hashable, Callable[[Conditions], RunTimes]] = {}
+        self._times: dict[tuple[Hashable, str], RunTimes] = {}
 
-    def offer_one_bucket(self, offers: bool = True) -> RunSimulator:
-        """Return a simulator with the same caches that gives a run one bucket wherever that is faster."""
-        other = copy(self)
-        other._offers_one_bucket = offers
-        return other
-
-    def has_buckets(self, run: Run, changes: Mapping[str, Any] = {}) -> bool:
-        """Return whether a run sends in several buckets under overrides."""
-        settings = self._override(run, changes)
-        return isinstance(settings.overlap, Dataflow) and settings.overlap.buckets > 1 and settings.mesh.replicas > 1
-
-    def choose_buckets(self, run: Run, changes: Mapping[str, Any]) -> dict[str, int]:
-        """Return the override for one bucket, if that is offered and shortens the run under ``changes``."""
-        if not (self._offers_one_bucket and self.has_buckets(run, changes)):
-            return {}
-        single = {BUCKETS_KEY: 1}
-        own, other = (self._replay(run, {**changes, **one})[0]["simulated_seconds"][-1] for one in ({}, single))
-        return single if other < (1 - MIN_BUCKET_GAIN) * own else {}
+    def classify_steps(self, run: Run) -> list[ExchangeKind | None] | None:
+        """Return each step's :func:`classify_exchange`; None unless ``auto`` gives each kind its fastest buckets."""
+        steps = self._steps[self._read_steps(run)]
+        settings = self.read_settings(run)
+        # The choice follows a step that runs alone, so stragglers and workers that drift apart can make it miss.
+        if settings.compute.stragglers or isinstance(steps.recording.stored, EventLog):
+            return None
+        recorded = steps.recording.busiest_ops
+        kinds = {key: classify_exchange(settings.overlap, ops) for key, ops in {id(x): x for x in recorded}.items()}
+        if run.budgets and len({*kinds.values()} - {None}) > 1:  # its times are those of several recordings
+            return None
+        return [*steps.repetition.expand_items([kinds[id(ops)] for ops in recorded])]
 
     def count_work(self, runs: Sequence[Run]) -> int:
         """Return about how many operations, over all workers, one exact simulation of the runs takes."""
@@ -123,9 +108,9 @@ class RunSimulator:
         if run.budgets:
             ends = [self.simulate(budget, changes)["simulated_seconds"] for budget in run.budgets]
             return {**run.steps, "simulated_seconds": merge_totals(ends), **time_exchange(run, changes)}
-        columns, sample = self._simulate(run, changes)
+        columns, sample, _ = self._simulate(run, changes)
         if self._estimates and sample is not None:
-            bias = self.offer_one_bucket(self._known_offer)._measure_bias(run, changes.get("network.bandwidth"))
+            bias = self._measure_bias(run, changes.get("network.bandwidth"))
             columns = {"simulated_seconds": columns["simulated_seconds"] / bias}
         return {**run.steps, **columns, **time_exchange(run, changes)}
 
@@ -136,12 +121,14 @@ class RunSimulator:
         """
         if rate is None:
             known = run.steps["simulated_seconds"]
-            estimated = self._simulate(run, {})[0]["simulated_seconds"]
+            estimated = self._simulate(run, {}).columns["simulated_seconds"]
         else:
             stored = list_bandwidths(run)
             near = _find_neighbors([*stored], rate)
             known = _interpolate({one: stored[one]["simulated_seconds"] for one in near}, rate)
-            estimates = {one: self._simulate(run, {"network.bandwidth": one})[0]["simulated_seconds"] for one in near}
+            estimates = {
+                one: self._simulate(run, {"network.bandwidth": one}).columns["simulated_seconds"] for one in near
+            }
             estimated = _interpolate(estimates, rate)
         return np.asarray(np.divide(estimated, known, out=np.ones(len(known)), where=estimated * known > 0))
 
@@ -156,7 +143,7 @@ class RunSimulator:
             ends[rate] = self.simulate(run, {**changes, "network.bandwidth": rate})["simulated_seconds"]
             return float(ends[rate][-1])
 
-        is_estimate = self._simulate(run, {**changes, "network.bandwidth": rates[0]})[1] is not None
+        is_estimate = self._simulate(run, {**changes, "network.bandwidth": rates[0]}).sample is not None
         BandwidthCurve(simulate_duration, tolerance=_ESTIMATE_TOLERANCE if is_estimate else TOLERANCE).tabulate(rates)
         unsent = {rate: time_exchange(run, {**changes, "network.bandwidth": rate}) for rate in rates}
         return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate), **unsent[rate]} for rate in rates}
@@ -164,8 +151,10 @@ class RunSimulator:
     def apply_changes(self, run: Run, changes: Mapping[str, Any], sections: Mapping[str, Any]) -> Run:
         """Return the run, without its retimings, under overrides that give it the timing ``sections``."""
         steps = self.simulate(run, changes)
+        summary = replace_buckets(run.summary, self._simulate(run, changes).buckets)
         scenario = {**run.scenario, **sections}
-        return replace(run, scenario=scenario, steps=steps, retimed=(), changes={**run.changes, **changes})
+        changes = {**run.changes, **changes}
+        return replace(run, scenario=scenario, summary=summary, steps=steps, retimed=(), changes=changes)
 
     def retime(self, run: Run, changes: Mapping[str, Any]) -> Run:
         """Return the run under overrides of its network or overlap, at each bandwidth that it has."""
@@ -192,10 +181,10 @@ class RunSimulator:
         """Return the run with a retiming at each of ``rates``."""
         added = []
         for rate in sorted({*rates} - {*list_bandwidths(run)}):
-            columns, sample = self._simulate(run, {"network.bandwidth": rate})
+            columns, sample, buckets = self._simulate(run, {"network.bandwidth": rate})
             conditions = {**run.conditions, "network": {**run.conditions["network"], "bandwidth": rate}}
             steps = {**run.steps, **columns, **time_exchange(run, {"network.bandwidth": rate})}
-            added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample))
+            added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample, buckets=buckets))
         return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
 
     def _override(self, run: Run, changes: Mapping[str, Any]) -> Conditions:
@@ -205,17 +194,14 @@ class RunSimulator:
             self._overridden[key] = override(self.read_settings(run), changes)
         return self._overridden[key]
 
-    def _simulate(self, run: Run, changes: Mapping[str, Any]) -> _Times:
-        return self._replay(run, {**changes, **self.choose_buckets(run, changes)})
-
-    def _replay(self, run: Run, changes: Mapping[str, Any]) -> _Times:
+    def _simulate(self, run: Run, changes: Mapping[str, Any]) -> RunTimes:
         recording = self.load_recording(run)
         with reject_time_overflow(run.path):
             settings = self._override(run, changes)
             key = (recording, repr(settings))  # settings may contain unhashable lists
             if key not in self._times:
                 self._times[key] = self._recordings[recording](settings)
-        if len(self._times[key][0]["simulated_seconds"]) != len(run.steps["step"]):
+        if len(self._times[key].columns["simulated_seconds"]) != len(run.steps["step"]):
             raise InputError("its recording does not match its steps")
         return self._times[key]
 
@@ -242,7 +228,7 @@ class RunSimulator:
         self._keys[run] = key
         return key
 
-    def _open_recording(self, run: Run, steps: RepeatedSteps) -> Callable[[Conditions], _Times]:
+    def _open_recording(self, run: Run, steps: RepeatedSteps) -> Callable[[Conditions], RunTimes]:
         settings = self.read_settings(run)
         self.sends_updates |= _sends_updates(steps.recording.busiest_ops)
         log = steps.recording.stored
@@ -260,7 +246,7 @@ class RunSimulator:
         if times.count_simulated_waves(settings) > MAX_ESTIMATED_WAVES:
             raise too_large
         estimate = steps.estimate_ends if is_repeated else times.estimate_ends
-        return lambda conditions: ({"simulated_seconds": estimate(conditions)}, times.simulated_steps)
+        return lambda conditions: RunTimes({"simulated_seconds": estimate(conditions)}, times.simulated_steps, {})
 
 
 def _sends_updates(steps: Sequence[StepOps]) -> bool:

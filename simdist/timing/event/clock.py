@@ -41,6 +41,7 @@ from simdist.timing.event.collective_transfers import (
 )
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.mailbox import Mailbox
+from simdist.timing.event.shared_buckets import SharedBuckets
 from simdist.timing.event.submissions import (
     PendingCollective,
     PreparedWaves,
@@ -52,8 +53,9 @@ from simdist.timing.event.submissions import (
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup, WorkerUsage
 from simdist.timing.graph import step_items
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.overlap import NoOverlap, Overlap
+from simdist.timing.overlap.bucket_choice import fix_buckets
 
 __all__ = ["Event", "EventClock", "OpPosition", "OpResult", "Wakeup"]
 
@@ -74,6 +76,7 @@ class EventClock(GraphExecutor):
     Attributes:
         events: completed events that :meth:`pop_events` has not returned yet, in order of completion.
         detached: the non-blocking collectives.
+        buckets: by step, the number that ``overlap.buckets: auto`` took, if it took one.
         straggles_by_step: whether straggler models count a worker's training steps instead of its submissions.
         report_computation_until: computations and sleeps that start at this time or later produce no events.
         reported_workers: the only workers whose computations and sleeps produce events; None for all.
@@ -93,7 +96,7 @@ class EventClock(GraphExecutor):
         carrier: SimulatedTransport | None = None,
         overlap: Overlap | None = None,
         planner: AlgorithmSelector | None = None,
-        graphs: dict[StepOps, StepGraph] | None = None,
+        graphs: GraphCache | None = None,
     ) -> None:
         count = MeshShape(*mesh).workers
         assert network.workers == count == compute.workers
@@ -105,6 +108,8 @@ class EventClock(GraphExecutor):
         self._groups = self._planner.groups
         self._compute = compute
         self._overlap = overlap or NoOverlap()
+        self.buckets: dict[int, int] = {}
+        self._shared_buckets = SharedBuckets(network, mesh, collectives, compute, self._overlap, graphs)
         self._contention = ContentionModel(network, self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
         self._patterns = WavePatterns()
@@ -209,17 +214,21 @@ class EventClock(GraphExecutor):
 
     # -- graphs -----------------------------------------------------------------------------------------------------
 
-    def _prepare(self, patterns: tuple[int, ...]) -> PreparedWaves:
+    def _prepare(self, patterns: tuple[int, ...]) -> tuple[PreparedWaves, int | None]:
         waves = tuple(self._patterns.waves[number] for number in patterns)
         self._passes = self._compute.check_same_passes(waves, self._passes)
-        return prepare_waves(waves, self._overlap, self._compute, self._contention, self._graphs)
+        buckets = self._shared_buckets.choose(waves)
+        overlap = fix_buckets(self._overlap, buckets)
+        return prepare_waves(waves, overlap, self._compute, self._contention, self._graphs), buckets
 
     def _submit(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
         assert worker not in self._submissions, f"worker {worker} is already waiting"
         assert self._clocks[worker] >= self.now, (
             f"worker {worker} is {self.now - self._clocks[worker]} s behind the clock"
         )
-        prepared = self._prepared(tuple(map(self._patterns.number, waves)))
+        prepared, buckets = self._prepared(tuple(map(self._patterns.number, waves)))
+        if buckets:
+            self.buckets[step] = buckets
         slowness, wave = self._slowness(turn)[worker], self._waves[worker]
         answers = dict.fromkeys(OpPosition(worker, wave, item) for item in range(answered))
         self._submissions[worker] = Submission(worker, step, wave, waves, prepared, slowness, answers)

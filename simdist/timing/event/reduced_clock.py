@@ -8,7 +8,6 @@ from contextlib import suppress
 import numpy as np
 
 from simdist.communication.algorithms.base import Collectives
-from simdist.communication.descriptors import StepOps
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
@@ -19,7 +18,7 @@ from simdist.timing.event.mailbox import PendingMessage
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.event.worker_roles import AsymmetryError, WorkerRoles
 from simdist.timing.event.worker_symmetry import WorkerSymmetry
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.overlap import Overlap
 
 
@@ -44,7 +43,7 @@ class ReducedClock(EventClock):
         collectives: Collectives,
         compute: ComputeModel,
         overlap: Overlap,
-        graphs: dict[StepOps, StepGraph],
+        graphs: GraphCache,
         roles: WorkerRoles | None,
     ) -> None:
         planner = AlgorithmSelector(network, mesh, collectives)

@@ -15,10 +15,12 @@ from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import Event, Op, OpPosition, OpResult, format_op, format_workers
 from simdist.timing.graph import step_items
 from simdist.timing.graph.background import detach_transfers
+from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.graph.sections import find_sections
-from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
+from simdist.timing.graph.task_durations import TimedGraph, time_tasks
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
+from simdist.timing.overlap.bucket_choice import list_policies
 from simdist.timing.overlap.policy import Background
 
 
@@ -133,10 +135,10 @@ def _without_peer(op: Op) -> Op:
     return ReceiveOp(None, None) if isinstance(op, ReceiveOp) else op
 
 
-def build_pattern_graph(waves: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
-    """Return the task graph of submitted waves, with placeholders for their peers; see :func:`build_graph`."""
-    step = [stage for wave in waves for stage in split_wave_stages(tuple(map(_without_peer, wave)))]
-    return build_graph(tuple(step), overlap, known)
+def build_pattern_graphs(waves: StepOps, overlap: Overlap, known: GraphCache) -> list[StepGraph]:
+    """Return each task graph that submitted waves may get, with placeholders for their peers."""
+    step = tuple(stage for wave in waves for stage in split_wave_stages(tuple(map(_without_peer, wave))))
+    return [known.build(step, policy) for policy in list_policies(overlap, step)]
 
 
 def prepare_waves(
@@ -144,7 +146,7 @@ def prepare_waves(
     overlap: Overlap,
     compute: ComputeModel,
     contention: ContentionModel,
-    graphs: dict[StepOps, StepGraph] | None = None,
+    graphs: GraphCache | None = None,
 ) -> PreparedWaves:
     """Build the timed task graph of ``waves`` (sets of operations issued together) and number its collectives.
 
@@ -156,7 +158,7 @@ def prepare_waves(
     for number, wave in enumerate(waves):
         step += (phases := split_wave_stages(wave))
         origins += [(number, phase * len(wave)) for phase in range(len(phases))]
-    graph = overlap.graph(tuple(step)) if graphs is None else build_graph(tuple(step), overlap, graphs)
+    graph = overlap.graph(tuple(step)) if graphs is None else graphs.build(tuple(step), overlap)
     costs = time_tasks(graph.step, graph, compute, contention)
     if costs.graph not in _structures:
         _structures[costs.graph] = _analyze_graph(costs, overlap)

@@ -61,11 +61,6 @@ class TimedGraph:
         return np.broadcast_to(seconds, (len(seconds), len(slowness)))
 
 
-def build_graph(step: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
-    """Return the task graph that the policy ``overlap`` builds for ``step``, using ``known`` as its cache."""
-    return known.get(step) or known.setdefault(step, overlap.graph(step))
-
-
 def build_timed_graph(
     step: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
 ) -> TimedGraph:

@@ -4,17 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from functools import lru_cache
+from typing import Any, ClassVar, Final, Literal
+
+from pydantic import ValidationError, ValidatorFunctionWrapHandler, field_validator
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.program.transfer_labels import DIAGNOSTIC
 from simdist.settings import PositiveInt
-from simdist.timing.graph.step_items import StepItem
+from simdist.timing.event.types import Op
 from simdist.timing.graph.tasks import GraphBuilder, StepGraph, communicator_stream, parallel_stream
 from simdist.timing.overlap.bucket_stages import Items, Stage, build_stages, crosses_replicas, get_scope
 from simdist.timing.overlap.fsdp import FSDP
 from simdist.timing.overlap.passes import COMPRESSION_STREAM, BarrierWave, RecordedPass, split_into_passes
 from simdist.timing.overlap.policy import overlaps
+
+AUTO: Final = "auto"
+#: The largest number that ``auto`` takes.
+MAX_AUTO_BUCKETS = 8
+
+
+def _parse_buckets(value: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+    # Pydantic would report one error for each member of the union.
+    try:
+        return validate(value)
+    except ValidationError:
+        raise ValueError(f"got {value!r}; expected a whole number above zero, or {AUTO!r}") from None
 
 
 @dataclass
@@ -23,6 +38,15 @@ class _Stretch:
 
     passes: list[RecordedPass] = field(default_factory=list)
     waves: list[int] = field(default_factory=list)
+
+    def list_reductions(self, step: StepOps) -> list[int]:
+        """Return the waves of the passes' gradient reductions that name their parameters."""
+        return [wave for one in self.passes for wave in one.reductions if _has_scopes(step, wave)]
+
+    def has_exchange(self, step: StepOps) -> bool:
+        """Return whether a message that buckets can divide crosses between replicas."""
+        ops = (op for wave in (*self.list_reductions(step), *self.waves) for op in step[wave])
+        return any(crosses_replicas(op) and not _is_diagnostic(op) for op in ops)
 
 
 @overlaps.register("dataflow")
@@ -40,7 +64,7 @@ class Dataflow(FSDP):
     Attributes:
         buckets: number of buckets, with equally many units each. With 1, nothing is sent during the backward pass.
             More buckets leave fewer bytes for the end, but launch more kernels and idle the ranks that update none of a
-            bucket's matrices.
+            bucket's matrices. ``auto`` takes the fastest of 1, 2, 4 and 8 on each network, and the output names it.
         in_turn: whether a bucket starts only once the previous one has begun its last exchange, and the buckets' final
             updates follow the backward pass in order. ``simdist.optim`` does so, because NCCL needs the same order of
             collectives on all ranks. With two exchanges, each bucket then adds the link's latency, so fewer buckets
@@ -53,9 +77,16 @@ class Dataflow(FSDP):
     overlaps_updates: ClassVar[bool] = True
 
     policy: str = "dataflow"
-    buckets: PositiveInt = 8
+    buckets: PositiveInt | Literal["auto"] = 8
     in_turn: bool = True
     communicators: PositiveInt | None = 2
+
+    _check_buckets = field_validator("buckets", mode="wrap")(_parse_buckets)
+
+    @property
+    def max_buckets(self) -> int:
+        """The given number, or else the largest that ``auto`` takes. A clock replaces ``auto`` wherever it matters."""
+        return self.buckets if isinstance(self.buckets, int) else MAX_AUTO_BUCKETS
 
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)
@@ -69,10 +100,10 @@ class Dataflow(FSDP):
 
     def _add_stretch(self, builder: GraphBuilder, stretch: _Stretch, before: tuple[int, ...]) -> tuple[int, ...]:
         step = builder.step
-        reductions = [wave for one in stretch.passes for wave in one.reductions if _has_scopes(step, wave)]
+        reductions = stretch.list_reductions(step)
         waves = [builder.items(wave) for wave in (*reductions, *stretch.waves)]
-        scoped = [[item for item in wave if not _is_diagnostic(item)] for wave in waves]
-        if not any(crosses_replicas(item.op) for wave in scoped for item in wave):
+        scoped = [[item for item in wave if not _is_diagnostic(item.op)] for wave in waves]
+        if not stretch.has_exchange(step):
             before = self.add_passes(builder, stretch.passes, before) if stretch.passes else before
             for wave in stretch.waves:
                 before = builder.add([wave], before, parallel_stream) or before
@@ -81,7 +112,8 @@ class Dataflow(FSDP):
         passes = [replace(one, reductions=[n for n in one.reductions if n not in moved]) for one in stretch.passes]
         before = self._add_buckets(builder, passes, scoped, before)
         for items in waves:  # diagnostics take no time, so they may wait for the end
-            before = builder.add_items([*filter(_is_diagnostic, items)], before, parallel_stream) or before
+            diagnostics = [item for item in items if _is_diagnostic(item.op)]
+            before = builder.add_items(diagnostics, before, parallel_stream) or before
         return before
 
     def _add_buckets(
@@ -123,17 +155,29 @@ class Dataflow(FSDP):
 
     def _find_last_passes(self, step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:
         """Map each FSDP unit with a backward pass to the index in ``passes`` that completes its gradient bucket."""
-        completed = {
-            op.tensor: number
-            for number, one in enumerate(passes)
-            if one.compute is not None and not one.forward
-            for op in step[one.compute]
-            if isinstance(op, ComputeOp)
-        }
+        completed = _find_backward_passes(step, passes)
         units = sorted(completed, key=completed.__getitem__)
-        buckets = [index * self.buckets // len(units) for index in range(len(units))]
+        buckets = [index * self.max_buckets // len(units) for index in range(len(units))]
         ends = {bucket: completed[unit] for bucket, unit in zip(buckets, units, strict=True)}
         return {unit: ends[bucket] for bucket, unit in zip(buckets, units, strict=True)}
+
+
+@lru_cache(maxsize=64)
+def count_divided_units(step: StepOps) -> int:
+    """Return the number of FSDP units that a step's buckets divide among themselves; zero if it has no buckets."""
+    stretches = (part for part in _split_at_barriers(step) if isinstance(part, _Stretch) and part.has_exchange(step))
+    return max((len(_find_backward_passes(step, one.passes)) for one in stretches), default=0)
+
+
+def _find_backward_passes(step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:
+    """Map each FSDP unit with a backward pass to the index in ``passes`` of its last one."""
+    return {
+        op.tensor: number
+        for number, one in enumerate(passes)
+        if one.compute is not None and not one.forward
+        for op in step[one.compute]
+        if isinstance(op, ComputeOp)
+    }
 
 
 def _split_at_barriers(step: StepOps) -> Iterator[_Stretch | BarrierWave]:
@@ -179,11 +223,10 @@ def _add_exchange(builder: GraphBuilder, stage: Stage, last: tuple[int, ...], na
     return builder.add_items(stage.exchange, last, lambda op: parallel_stream(op) + name, COMPRESSION_STREAM)
 
 
-def _is_diagnostic(item: StepItem) -> bool:
-    return isinstance(item.op, CollectiveOp) and item.op.purpose == DIAGNOSTIC
+def _is_diagnostic(op: Op) -> bool:
+    return isinstance(op, CollectiveOp) and op.purpose == DIAGNOSTIC
 
 
 def _has_scopes(step: StepOps, wave: int) -> bool:
     """Return whether each operation in ``step[wave]`` names the parameters it uses or only collects diagnostics."""
-    items = (StepItem((wave, place), op) for place, op in enumerate(step[wave]))
-    return all(get_scope(item.op) is not None or _is_diagnostic(item) for item in items)
+    return all(get_scope(op) is not None or _is_diagnostic(op) for op in step[wave])

@@ -204,7 +204,10 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
     buckets, outer = measure_rates(aligned)
     assert outer == pytest.approx(buckets, rel=0.02)
     assert (aligned.data.differences, "network.parallel_connections" in aligned.alignment) == ([], True)
-    kept = build_comparison([tmp_path], given=["network.window"])
+    assert build_comparison([tmp_path], given=["network.window"]).alignment == aligned.alignment
+    own = {"network.parallel_connections": [1]}
+    simdist.retime(tmp_path, own)
+    kept = build_comparison([tmp_path], retime=own)
     buckets, outer = measure_rates(kept)
     [difference] = kept.data.differences
     connections = difference.values["connections per worker"]
@@ -213,7 +216,7 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
 
 
 def test_connections_that_limit_nothing_are_neither_changed_nor_named(tmp_path):
-    settings = {**LONG_LINK, "network.window": "1GB", "compute.fit": 3}  # no offer of one bucket
+    settings = {**LONG_LINK, "network.window": "1GB", "compute.fit": 3}
     plan_run(tmp_path, "AdamW", **settings)
     plan_run(tmp_path, "DiLoCo", optimizer="AdamW", schedule={"name": "diloco", "every": 2}, **settings)
     assert build_comparison([tmp_path]).condition_notes == []

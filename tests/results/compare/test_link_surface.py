@@ -42,3 +42,19 @@ def test_links_near_a_jump_have_no_time_instead_of_a_wrong_one():
     assert np.nanmax(errors) < ACCURACY
     assert 0 < np.isnan(errors).mean() < 0.25
     assert simulations < 350
+
+
+@pytest.mark.parametrize("is_regular", [True, False])
+def test_the_least_of_several_times_is_unknown_only_where_one_of_them_is(is_regular):
+    functions = [
+        lambda rate, latency: 1 + 2e9 / rate + 200 * latency,
+        lambda rate, latency: 1 + 1e9 / rate + np.where(is_regular or rate < 1e9, 300, 50) * latency,
+    ]
+    patches = []
+    for function in functions:
+        patches += fit_patches(lambda *link, own=function: np.array([own(*link)]), (1e5, 1e12), (0.0, 1.0), 100)
+    links = 10 ** np.random.default_rng(0).uniform([5, -6], [12, 0], (500, 2))
+    exact = [min(function(*link) for function in functions) for link in links]
+    errors = abs(interpolate_times(patches, build_terms(*links.T), [0])[:, 0] / exact - 1)
+    assert np.nanmax(errors) < ACCURACY
+    assert np.isnan(errors).any() != is_regular

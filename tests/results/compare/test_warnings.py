@@ -190,11 +190,11 @@ def test_a_target_that_it_did_reach_is_its_own(write_run, tmp_path: Path) -> Non
     assert all(map(math.isfinite, times))
 
 
-def test_the_best_of_many_is_one_that_came_to_its_end(write_run, tmp_path: Path) -> None:
-    for seed in range(10):
-        write_run(f"whole{seed}", optimizer=f"method{seed}", status="done")
+def test_a_run_that_ended_early_does_not_set_the_target(write_run, tmp_path: Path) -> None:
+    write_run("whole", optimizer="muon", status="done")
+    target = compare([tmp_path]).target.loss
     write_run("cut", cut=190, status="failed", rate=0.2)
-    assert {method.label for method in compare([tmp_path]).shown} == {f"method{seed}" for seed in range(10)}
+    assert compare([tmp_path]).target.loss == target
 
 
 @pytest.mark.limit(1)

@@ -28,7 +28,7 @@ def seeds(optimizer, rates):
 @pytest.mark.parametrize(
     ("runs", "target", "expected"),
     [
-        ([{"optimizer": name} for name in "abcdefghijk"], None, "Among the 10 methods shown"),
+        ([{"optimizer": name} for name in "abcdefghijk"], None, "All methods tie"),
         ([{}], None, "18 s at 100 Mbit/s"),
         ([{"retimed": RATES}], None, "162 s at 10 Mbit/s"),
         ([{"sent": 0}], None, "no bytes"),

@@ -46,7 +46,7 @@ def pair(tmp_path_factory):
 def test_each_alternative_equals_the_report_with_its_settings(pair):
     stated = build_comparison([pair], explained=True)
     assert {one.name: dict(one.changes) for one in stated.alternatives} == {
-        "with overlap": {"overlap.policy": "dataflow"},
+        "with overlap": {"overlap.policy": "dataflow", "overlap.buckets": "auto"},
         "with 9% less compute time": {"compute.scale": 0.91},
         "with 7% more compute time": {"compute.scale": 1.07},
         "at 30 ms latency": {"network.latency": "30ms"},
@@ -72,7 +72,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         (
             {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}},
             {
-                "with overlap": {"overlap.policy": "dataflow"},
+                "with overlap": {"overlap.policy": "dataflow", "overlap.buckets": "auto"},
                 "with 30% less compute time": {"compute.scale": 0.7},
                 "with 30% more compute time": {"compute.scale": 1.3},
                 "at 30 ms latency": {"network.latency": "15ms"},

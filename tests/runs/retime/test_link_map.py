@@ -16,7 +16,7 @@ from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.figures.link_map import draw_best_by_link
 from simdist.results.reporting import html_report
 from simdist.results.reporting.headline import build_conclusion
-from simdist.runs.retime import bucket_choice, link_map
+from simdist.runs.retime import link_map
 from simdist.runs.retime.link_map import add_link_map
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.retime.run_simulator import RunSimulator
@@ -31,7 +31,7 @@ TARGET = 1.5
 GRID = {"network.bandwidth": [1e6, 1e8, 1e10]}
 SETTINGS = {
     "network": {"topology": "two-level", "island_size": 2, "bandwidth": 1e8, "latency": "200us"},
-    "overlap.policy": "dataflow",
+    "overlap": {"policy": "dataflow", "buckets": "auto"},
 }
 
 
@@ -57,7 +57,7 @@ def comparison(folder):
     return build_comparison([folder], TARGET, retime=GRID, explained=True)
 
 
-def retime(runs, rate, latency, buckets=(8, 1), target=TARGET):
+def retime(runs, rate, latency, buckets=(1, 2, 3), target=TARGET):
     """Return a method's shortest time with any of ``buckets``. A route of this topology has two links."""
     variants = ({"network.latency": latency / 2, "overlap.buckets": count} for count in buckets)
     return min(geometric_mean(retime_to_target(run, target, rate, one) for run in runs) for one in variants)
@@ -85,9 +85,8 @@ def test_shortcuts_change_only_the_rounding_of_times(comparison, name):
             assert fast.simulate(run, link)[column] == pytest.approx(plain.simulate(run, link)[column], rel=1e-9)
 
 
-def test_the_long_latency_gives_each_method_its_better_buckets(runs, comparison):
+def test_the_long_latency_has_its_own_buckets(runs, comparison):
     far = comparison.alternatives[-1].comparison
-    assert "buckets" in far.alignment
     assert retime(runs["Orth-Dion"], 1e8, 0.03) < 0.9 * retime(runs["Orth-Dion"], 1e8, 0.03, [8])
     for label, curve in far.time_curves.items():
         assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03), rel=2e-3)
@@ -95,27 +94,26 @@ def test_the_long_latency_gives_each_method_its_better_buckets(runs, comparison)
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("is_link", [True, False])
-@pytest.mark.parametrize("fixed", [{}, {"overlap.buckets": 8}])
-def test_a_requested_latency_does_so_unless_the_buckets_are_given(runs, folder, tmp_path, is_link, fixed):
+@pytest.mark.parametrize("fixed", [{"overlap.buckets": 8}, {}])
+def test_a_fixed_number_of_buckets_stays_and_gets_a_caveat(runs, folder, tmp_path, is_link, fixed):
     sites = SiteOptions(link="100Mbit/s,30ms" if is_link else None)
     grid = {} if is_link else {key: [value] for key, value in {"network.latency": "15ms", **fixed}.items()}
     shown = build_comparison(prepare_report_runs([folder], tmp_path, sites, fixed, grid, print), TARGET, retime=grid)
-    assert ("buckets" in shown.alignment) == (not fixed)
     for label, curve in shown.time_curves.items():
-        assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03, [8] if fixed else [8, 1]), rel=2e-3)
+        assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03, [8] if fixed else [1, 2, 3]), rel=2e-3)
+    caveats = [caveat for caveat in build_conclusion(shown).caveats if "overlap.buckets=auto" in caveat]
+    assert ["Orth-Dion" in caveat for caveat in caveats] == [True] * bool(fixed)
 
 
-def test_the_latency_of_a_network_file_does_so_too(runs, folder, tmp_path, monkeypatch):
-    monkeypatch.setattr(bucket_choice, "read_speed_settings", lambda stored: simdist.ComputeSettings())  # as on GPUs
-    copies = prepare_report_runs([folder], tmp_path, SiteOptions(), {"network.latency": "15ms"}, {}, print, copies=True)
-    curve = build_comparison(copies, TARGET).time_curves["Orth-Dion"]
-    assert curve[1e8] == pytest.approx(retime(runs["Orth-Dion"], 1e8, 0.03, [1]), rel=2e-3)
-
-
-def test_cpu_cores_do_so_at_their_own_latency(runs, comparison):
-    expected = retime(runs["Orth-Dion"], 1e10, 4e-4, [1])
-    assert expected < 0.9 * retime(runs["Orth-Dion"], 1e10, 4e-4, [8])
-    assert comparison.time_curves["Orth-Dion"][1e10] == pytest.approx(expected, rel=2e-3)
+@pytest.mark.slow
+def test_a_warm_up_with_other_buckets_is_interpolated_by_itself(tmp_path):
+    compression = {"compression.replicas": {"name": "powersgd", "rank": 1, "start": 40}}
+    run = plan_run(tmp_path, "AdamW", **SETTINGS, **compression)
+    times = add_link_map(build_comparison([tmp_path], TARGET)).link_map.methods["AdamW"]
+    assert len(times.parts) == 2
+    for rate, latency in draw_links(5, 12):
+        expected = retime_to_target(run, TARGET, rate, {"network.latency": latency / 2})
+        assert times.interpolate(TARGET, rate, latency) == pytest.approx(expected, rel=ACCURACY)
 
 
 def test_the_command_for_real_size_names_the_users_folder(tmp_path, monkeypatch, capsys):
@@ -142,17 +140,18 @@ def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monke
 
     def fit_patches(simulate, rates, latencies, limit):
         limits.append(limit)
-        for number in range(limit if len(limits) == 2 else 0):
+        for number in range(limit if len(limits) == 1 else 0):
             simulate(1e6 + number, 0.0)
         return []
 
     monkeypatch.setattr(link_map, "fit_patches", fit_patches)
+    monkeypatch.setattr(link_map.RunSimulator, "classify_steps", lambda self, run: None)
     monkeypatch.setattr(link_map._LinkMapper, "_simulate", lambda *args: np.ones(1))
     monkeypatch.setattr(link_map.RunSimulator, "count_work", lambda self, runs: len(runs))
     monkeypatch.setattr(link_map, "MAX_WORK", 400)
     add_link_map(comparison)
     # Four runs are sure of 40 simulations each, which leaves 120 more for the two seeds of one method.
-    assert limits == [160, 160, 40, 40]
+    assert limits == [160, 40]
 
 
 def test_runs_that_cost_too_much_get_no_map(comparison, monkeypatch):
@@ -229,8 +228,7 @@ def test_the_page_answers_for_a_typed_link(runs, comparison, page, tmp_path, mon
 def check_step_and_curve(page, run):
     shares = enter_link(page, "1.25 MB/s", "20ms")["AdamW"][2:]
     links = ((1e7, 0.01), (1e7, 0), (1e12, 0))
-    better = {"overlap.buckets": min((8, 1), key=lambda count: retime([run], 1e7, 0.02, [count]))}
-    own, near, ideal = (run.retime(better, bandwidth=rate, latency=latency)[0].steps for rate, latency in links)
+    own, near, ideal = (run.retime(bandwidth=rate, latency=latency)[0].steps for rate, latency in links)
     total = own.simulated_seconds.max()
     parts = [own.compute_seconds.sum(), near.simulated_seconds.max() - ideal.simulated_seconds.max()]
     assert shares == pytest.approx([100 * part / total for part in (*parts, total - sum(parts))], abs=3)

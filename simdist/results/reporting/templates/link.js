@@ -19,25 +19,20 @@ function parseLatency(text) {
   return number * DELAYS[unit || "ms"];
 }
 
-// returns a function from an index to that time on a link, which gives NaN where no patch is
-function readPatches(patches, [rate, latency]) {
-  const weigh = (fixed, bits, waits) => fixed + bits / rate + waits * latency;
-  const patch = patches.findLast(({ borders }) => borders.every(border => weigh(...border) >= 0));
-  return at => patch ? Math.max(...patch.planes.map(([fixed, bits, waits]) => weigh(fixed[at], bits[at], waits[at]))) : NaN;
-}
-
-function timeMethod(method, link) {
-  const readers = method.variants.map(patches => readPatches(patches, link)), steps = readers.map(read => read(0));
-  const variant = steps.some(isNaN) ? steps.findIndex(isNaN) : +(steps.at(-1) < (1 - data.links.bucketGain) * steps[0]);
-  return { variant, read: readers[variant] };
+// returns a function from an index to that time on a link, which gives NaN where it is unknown
+function readTimes({ parts }, [rate, latency]) {
+  const weigh = (fixed, bits, waits) => (fixed ?? NaN) + bits / rate + waits * latency;
+  const covering = parts.map(patches => patches.filter(({ borders }) => borders.every(border => weigh(...border) >= 0)));
+  const read = (patches, at) => Math.min(...patches.map(({ planes }) => Math.max(...planes.map(([fixed, bits, waits]) => weigh(fixed[at], bits[at], waits[at])))));
+  return at => covering.reduce((sum, patches) => sum + (patches.length ? read(patches, at) : NaN), 0);
 }
 
 // returns the choices for a target, fastest first; `seconds` is infinite for a miss, and NaN if unknown
 function rankChoices(target, link) {
   const { alone } = data.targets.stops[target], { methods } = data.links;
   const choices = methods.map(method => {
-    const { variant, read } = timeMethod(method, link), logs = method.targets[target]?.map(at => Math.log(read(at)));
-    return { ...method, variant, read, logs, seconds: logs ? Math.exp(average(logs)) : Infinity };
+    const read = readTimes(method, link), logs = method.targets[target]?.map(at => Math.log(read(at)));
+    return { ...method, read, logs, seconds: logs ? Math.exp(average(logs)) : Infinity };
   });
   if (alone) choices.push({ ...alone, loss: methods.find(({ name }) => name === alone.method).loss });
   return choices.sort((one, other) => one.seconds - other.seconds);
@@ -56,8 +51,8 @@ function isUndecided(winner, rival) {
 }
 
 // Transfer is the time that the link's rate adds without any latency, and waiting is the rest.
-function splitStep({ variants, variant, read }, [rate]) {
-  const step = read(0), [near, ideal] = [rate, data.links.rates[1]].map(own => readPatches(variants[variant], [own, 0])(0));
+function splitStep(choice, [rate]) {
+  const { read } = choice, step = read(0), [near, ideal] = [rate, data.links.rates[1]].map(own => readTimes(choice, [own, 0])(0));
   const compute = Math.min(100, Math.round(100 * read(1) / step));
   const transfer = Math.max(0, Math.min(100 - compute, Math.round(100 * (near - ideal) / step))), waiting = 100 - compute - transfer;
   return { step, compute, transfer, waiting, isLatency: 100 * (step - near) / step > waiting / 2 };
@@ -94,8 +89,8 @@ function tabulateChoices(choices, link) {
   const digits = Math.max(0, 2 - Math.floor(Math.log10(Math.min(...times) / size)));
   const cell = (value, text) => make("td", { "data-value": value }, isNaN(value) ? "–" : text);
   return choices.map(choice => {
-    const { name, variant, seconds, loss } = choice, shares = choice.read ? splitStep(choice, link) : {};
-    return make("tr", { "data-name": name }, make("td", { class: "text" }, name, variant && !isNaN(seconds) ? make("small", {}, " one bucket") : ""),
+    const { name, seconds, loss } = choice, shares = choice.read ? splitStep(choice, link) : {};
+    return make("tr", { "data-name": name }, make("td", { class: "text" }, name),
       cell(seconds, isFinite(seconds) ? `${(seconds / size).toFixed(digits)} ${unit}` : "not reached"), cell(loss.value ?? Infinity, loss.text),
       ...["compute", "transfer", "waiting"].map(part => cell(shares[part], `${shares[part]}%`)));
   });

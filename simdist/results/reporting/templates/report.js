@@ -206,7 +206,7 @@ function showCurves(box, curves, target, bandwidth, getAlternative, getLink) {
 
   function readSeconds(line) {
     const link = getLink(), method = link && data.links.methods.find(({ name }) => name === line.name);
-    return link ? method.curve.map(timeMethod(method, link).read) : line.seconds[bandwidth.value];
+    return link ? method.curve.map(readTimes(method, link)) : line.seconds[bandwidth.value];
   }
 
   function draw() {
