@@ -27,7 +27,7 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=10),
         optimizer=SGD(lr=LR * (1 - BETA), momentum=BETA),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked", threads=1),
         checkpoint=CheckpointSettings(save_model=True),
     )

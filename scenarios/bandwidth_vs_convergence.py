@@ -73,7 +73,7 @@ def scenario(validation_batches: int = 64) -> Scenario:
         ),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="ray", block="stacked"),
         evaluation=EvaluationSettings(every=20),
         diagnostics=simdist.DiagnosticsSettings(every=24),

@@ -37,7 +37,7 @@ def scenario() -> Scenario:
         clip_grad_norm=1.0,
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked", threads=1),
     )

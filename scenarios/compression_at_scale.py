@@ -42,7 +42,7 @@ def scenario() -> Scenario:
         network=RailOptimised(bandwidth="400Gbit/s", latency="5us", collectives="nccl"),
         # Best case: overlapped communication does not slow compute. None applies the H100 slowdown.
         compute=ComputeSettings(device="h100", mfu=0.4, contention=0),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -31,7 +31,7 @@ def scenario() -> Scenario:
         steps=30,
         workload=ByteGPT(width=32, depth=1, heads=2, context=32, batch=8),
         mesh=MeshSettings(replicas=4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         optimizer=AdamW(lr=0.01),
         attack=SignFlip(workers=1, scale=10),
         compression=CompressionSettings(replicas=MedianClipping()),

@@ -58,7 +58,7 @@ def scenario() -> Scenario:
         compression=CompressionSettings(replicas=ErrorFeedback(codec=Ternary())),
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=10),
         engine=EngineSettings(name="stacked", threads=1),
     )

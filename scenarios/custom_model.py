@@ -81,7 +81,7 @@ def scenario() -> Scenario:
         optimizer=Muon(lr=0.01, auxiliary=AdamW(lr=5e-3)),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=25),
     )
 

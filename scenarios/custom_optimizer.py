@@ -78,7 +78,7 @@ def scenario() -> Scenario:
         optimizer=NormalizedMomentum(lr=4e-3, weight_decay=0.1),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="rtx4090"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -60,7 +60,7 @@ def scenario() -> Scenario:
         optimizer=AdamW(lr=0.01),
         network=Dumbbell(bandwidth="100Mbit/s", latency="5ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )
 

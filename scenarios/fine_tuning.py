@@ -35,7 +35,7 @@ def scenario() -> Scenario:
         optimizer=AdamW(lr=3e-3),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=20),
     )
 

@@ -41,7 +41,7 @@ def scenario() -> Scenario:
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="1Gbit/s", latency="5us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=10),
         engine=simdist.EngineSettings(name="ray", block="stacked"),
     )

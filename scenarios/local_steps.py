@@ -25,7 +25,7 @@ def scenario() -> Scenario:
         schedule=DiLoCo(every=10),
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )

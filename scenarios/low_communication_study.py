@@ -73,7 +73,7 @@ def scenario() -> Scenario:
         wire=WireSettings(grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=EVERY),
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )

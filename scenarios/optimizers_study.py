@@ -59,7 +59,7 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=10),
         # Keep the final parameters for later analysis.
         checkpoint=simdist.CheckpointSettings(every=200, keep=1),

@@ -33,7 +33,7 @@ def scenario() -> Scenario:
         lr_schedule=LearningRate(shape="linear", decay_fraction=0.2),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=10),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )

@@ -29,7 +29,7 @@ def scenario() -> Scenario:
         network=Sites(site_size=2, bandwidth="100Mbit/s", latency="200us"),
         compute=ComputeSettings(device="cpu-core"),
         # Gradients and factors travel during the backward pass
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -38,7 +38,7 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=2, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
         evaluation=simdist.EvaluationSettings(every=25),
         diagnostics=simdist.DiagnosticsSettings(every=10),

@@ -28,7 +28,7 @@ def scenario() -> Scenario:
         attack=SignFlip(workers=1, scale=10),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )

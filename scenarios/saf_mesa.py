@@ -92,7 +92,7 @@ def scenario() -> Scenario:
         steps=300,
         workload=ModuleWorkload(model=SAF, loss=None, dataset=make_dataset, batch=64, partition="iid"),
         mesh=MeshSettings(replicas=2, one_hop=True),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         optimizer=SGD(lr=0.1, momentum=0.9),
         evaluation=EvaluationSettings(every=30),
     )

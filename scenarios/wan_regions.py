@@ -53,7 +53,7 @@ def scenario() -> Scenario:
             # a ring would cross an ocean four times per all-reduce
             collectives="auto",
         ),
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         # Two seconds of compute per step. A 100x larger model on 100x faster devices and links has the same
         # balance. Latencies do not scale, so they keep realistic values.
         compute=ComputeSettings(device="custom", peak_flops=150e6, mfu=1.0),

@@ -111,7 +111,7 @@ def scenario() -> Scenario:
         # each worker's simulated device: `simdist list devices`
         compute=ComputeSettings(device="cpu-core"),
         # communication overlaps the passes, and no message between replicas waits unless it must
-        overlap=Dataflow(),
+        overlap=Dataflow(buckets="auto"),
         evaluation=EvaluationSettings(every=10),
         # this machine batches the workers' tensors; name="ray", block="stacked" spreads one run over several cores
         engine=EngineSettings(name="stacked", threads=1),
