@@ -42,7 +42,8 @@ def read_rows(table: Path, **values: Any) -> list[dict[str, str]]:
         return [row for row in csv.DictReader(file) if all(row[key] == str(value) for key, value in values.items())]
 
 
-def _append_rows(table: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+def append_rows(table: Path, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Append rows to a table, after a header if the table is new."""
     with table.open("a", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         if file.tell() == 0:
@@ -68,7 +69,7 @@ def tune_method(rungs: Sequence[RungStudy], label: str, folder: Path) -> SearchR
             key = {"rung": rung.name, "method": label, "settings": json.dumps(trial.changes), "seed": seed}
             if not read_rows(table, **key):
                 losses = _train_trial(candidate.point(trial, seed).scenario)
-                _append_rows(table, [{**key, "first_loss": losses.first, "val_loss": losses.loss}])
+                append_rows(table, [{**key, "first_loss": losses.first, "val_loss": losses.loss}])
             row = read_rows(table, **key)[0]
             answers.append(RunLosses(float(row["val_loss"]), float(row["first_loss"])))
         search.answer(answers)
@@ -100,7 +101,7 @@ def train_seeds(rung: RungStudy, label: str, tuned: Mapping[str, Any], folder: P
                 run.settings["steps"]: run.summary["final_val_loss"] if run.summary["status"] == "done" else math.inf
                 for run in runs
             }
-        _append_rows(table, [{**key, "steps": steps, "val_loss": losses[steps]} for steps in sorted(losses)])
+        append_rows(table, [{**key, "steps": steps, "val_loss": losses[steps]} for steps in sorted(losses)])
 
 
 def train_ladder(study: StudySettings, folder: Path, indices: Collection[int], labels: Collection[str]) -> None:
