@@ -2,8 +2,8 @@
 
     python scenarios/published_at_scale.py
 
-Each published final loss is joined with a plan of the run that reached it. docs/findings/real_size.md has the sources,
-and separates what they state from what is assumed here.
+Each published loss is joined with a plan of the run that reached it. docs/findings/real_size.md has the sources, and
+separates what they state from what is assumed here.
 """
 
 import argparse
@@ -22,7 +22,7 @@ SHARED: dict[str, Any] = {**LINK, "wire.grads": "bf16", "workload.context": 2048
 SHAPE = {"width": 2048, "depth": 24, "heads": 32, "kv_heads": 32, "hidden": 8192, "mlp": "gelu", "tied": True}
 CHINCHILLA = {"workload.vocabulary": 32768, **{f"workload.{key}": x for key, x in SHAPE.items()}}
 STREAMING = {"schedule": {"name": "streaming_diloco", "every": 100, "fragments": 8}, "wire.outer": "fp4_e3m0"}
-#: title -> (changes to llama3-320m, label -> (method, tokens, final loss)). The first method also runs on one site.
+#: title -> (changes to llama3-320m, label -> (method, tokens, loss)). The first method also runs on one site.
 COMPARISONS: dict[str, tuple[dict[str, Any], dict[str, tuple[dict[str, Any], float, float]]]] = {
     "1.3B, 26B tokens of C4\narXiv 2503.09799": (
         CHINCHILLA,
@@ -35,12 +35,12 @@ COMPARISONS: dict[str, tuple[dict[str, Any], dict[str, tuple[dict[str, Any], flo
         {**CHINCHILLA, "workload.vocabulary": 32000},
         {"AdamW, loss 2.67": ({}, 25e9, 2.67), "Streaming DiLoCo, 2.66": (STREAMING, 25e9, 2.66)},
     ),
-    # No absolute loss is published, so the unit is Dion's final loss. The paper claims 12 to 13% fewer steps.
-    "320M, the paper's claim\narXiv 2605.16341": (
+    # The steps to this loss in an author's curves. The paper's 12% fewer steps are to a loss in their flat tail.
+    "320M, loss 3.40 on C4\narXiv 2605.16341": (
         {"workload.batch": 4, "optimizer.rank": 192},
         {
-            "Orth-Dion, 5,368 steps": ({"optimizer": "orth_dion"}, 5368 * 2**19, 1),
-            "Dion, 6,100 steps": ({"optimizer": "dion"}, 6100 * 2**19, 1),
+            "Orth-Dion, 4,626 steps": ({"optimizer": "orth_dion"}, 4626 * 2**19, 3.40),
+            "Dion, 4,674 steps": ({"optimizer": "dion"}, 4674 * 2**19, 3.40),
         },
     ),
 }
