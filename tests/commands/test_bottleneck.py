@@ -91,7 +91,8 @@ def test_plans_and_trained_runs_agree_with_retiming(changes, ask, call):
 
 def test_contention_on_faster_links_is_not_counted_as_latency(ask):
     # Without limits on its links, this plan's step is slower, because the collectives take more of the GPU.
-    plans = ask("plan", "gpt2-124m", "--sites=2", "--link=100Gbit/s,1ms", "--set=workload.batch=32")["plans"]
+    settings = ["--set=workload.batch=32", "--set=overlap.policy=dataflow", "--set=overlap.buckets=8"]
+    plans = ask("plan", "gpt2-124m", "--sites=2", "--link=100Gbit/s,1ms", *settings)["plans"]
     [bottleneck] = (plan["bottleneck"] for plan in plans.values())
     shares = bottleneck["shares"]
     assert bottleneck["limit"] == "bandwidth"
