@@ -74,13 +74,14 @@ class _SettingsFormatter:
 
 
 def _write_retimed(
-    recorded: RecordedRun, priced: ReplayResult, folder: Path, settings: str, *, first: bool
+    recorded: RecordedRun, priced: ReplayResult, folder: Path, settings: str, *, first: bool, brief: bool
 ) -> dict[str, Any]:
     """Write the results of re-simulating a run on one network to ``folder``, and return their summary.
 
     Args:
         settings: the contents of ``network.yaml``.
         first: whether this is the command's first result in the parent folder, which is then checked too.
+        brief: whether to write a brief trace.
 
     Raises:
         InputError: if ``folder`` contains something other than an earlier ``simdist retime`` result.
@@ -95,7 +96,7 @@ def _write_retimed(
                 recorded.steps.write(draft / "steps.parquet", priced.columns)
                 priced.table.write(draft / "ledger.parquet", *priced.times)
                 if priced.trace is not None:
-                    priced.trace.write(draft / "trace.json")
+                    priced.trace.write(draft / "trace.json", brief)
                 write_json(draft / "summary.json", summary)
                 _copy_user_files(folder, draft)
     except OSError as error:
@@ -134,9 +135,9 @@ class RetimingResults:
 
 
 def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str]:
-    """Apply :func:`retime_run` to each run, on two cores, and return the distinct notes."""
+    """Apply :func:`retime_run` to each run, on two cores and with brief traces, and return the distinct notes."""
     # A retiming replaces its folder atomically, so it is safe to repeat if the second process fails.
-    notes = map_on_two_cores(lambda run: retime_run(run, over).notes, runs, "Retiming")
+    notes = map_on_two_cores(lambda run: retime_run(run, over, brief=True).notes, runs, "Retiming")
     return [*dict.fromkeys(note for own in notes for note in own)]
 
 
@@ -148,6 +149,7 @@ def retime_run(
     explained: bool = False,
     sites: SiteOptions = NO_SITES,
     finds_bottlenecks: bool = False,
+    brief: bool = False,
 ) -> RetimingResults:
     """Re-simulate a finished run's times, without training, for every combination of values in ``over``.
 
@@ -159,6 +161,7 @@ def retime_run(
         explained: whether to add notes on where more bandwidth does not help, and on pipeline bubbles.
         sites: the sites on which to place the workers. Keys with several values in ``over`` take precedence.
         finds_bottlenecks: whether to keep what :attr:`RetimingResults.bottlenecks` needs.
+        brief: whether to write brief traces, which take about a seventh of the space.
 
     Raises:
         InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
@@ -190,7 +193,8 @@ def retime_run(
         for point in track(points, "Retiming"):
             priced = recorded.replay(point.scenario, traced)
             settings = formatter.format(point.scenario)
-            summary = _write_retimed(recorded, priced, target / point.name, settings, first=point is points[0])
+            folder = target / point.name
+            summary = _write_retimed(recorded, priced, folder, settings, first=point is points[0], brief=brief)
             rows.append((point.changes, summary))
             rates = get_other_rate_settings(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
