@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer
@@ -174,6 +175,16 @@ def parse_time(value: Any) -> float:
             raise ValueError(f"got {value!r}; expected a time such as {example}{_separator_hint(value)}")
         plain = float(match[1]) * TIME_UNITS[match[2].lower()]
     return _check_range(plain, _TIME_RANGE, value, "time", "seconds")
+
+
+def round_to_digits(value: float, digits: int, to_integer: Callable[[float], int]) -> float:
+    """Round a positive value to significant digits, with a function such as ``math.ceil``.
+
+    >>> round_to_digits(12.1, 2, math.ceil)
+    13.0
+    """
+    exponent = math.floor(math.log10(value)) + 1 - digits
+    return float(f"{to_integer(value / 10.0**exponent)}e{exponent}")
 
 
 def _format_with_prefix(value: float, steps: list[tuple[float, str]], unit: str) -> str:

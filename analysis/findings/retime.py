@@ -2,7 +2,8 @@
 
 Usage: ``python -m analysis.findings.retime [STUDY ...]``
 
-Every method gets ``overlap.policy: dataflow``, and ``mesh.one_hop`` between two sites. Each study's folder receives
+Every method gets ``overlap.policy: dataflow`` with automatic buckets, and ``mesh.one_hop`` between two sites. Each
+study's folder receives
 
 - ``step_times.csv`` (see :mod:`analysis.findings.step_times`), or for ``large`` the equivalent ``overlapped.csv``;
 - ``one_site.csv``: the seconds per micro-batch of the methods whose losses are also those of one site alone.
@@ -32,7 +33,8 @@ _RATES = list_rates(1e6, 1e10)
 
 def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
     """Return the scenario of each of a study's methods, with the schedule under which all are timed."""
-    base = override(study.base, {"overlap": {"policy": "dataflow"}, "mesh.one_hop": study.base.mesh.replicas == 2})
+    overlap = {"policy": "dataflow", "buckets": "auto"}
+    base = override(study.base, {"overlap": overlap, "mesh.one_hop": study.base.mesh.replicas == 2})
     return {label: override(base, changes) for label, changes in study.methods.items()}
 
 

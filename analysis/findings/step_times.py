@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -47,8 +46,8 @@ def measure_steps(scenario: Scenario, bandwidths: Sequence[str | float], latenci
         "engine": {"name": "stacked", "threads": 1},
     }
 
-    def list_rows(run: simdist.Run, latency: str, overlap: Mapping[str, int]) -> Iterator[dict[str, Any]]:
-        for one in run.retime({**overlap, **({"network.latency": latency} if latency else {})}, bandwidth=bandwidths):
+    def list_rows(run: simdist.Run, latency: str) -> Iterator[dict[str, Any]]:
+        for one in run.retime({"network.latency": latency} if latency else {}, bandwidth=bandwidths):
             ends = one.steps["simulated_seconds"]
             yield {
                 **({"latency": latency} if latency else {}),
@@ -60,14 +59,7 @@ def measure_steps(scenario: Scenario, bandwidths: Sequence[str | float], latenci
 
     with TemporaryDirectory() as folder:
         run = simdist.run(override(scenario, short), Path(folder) / "run", progress=False)
-        settings = product(latencies or [""], list_bucket_choices(scenario))
-        rows = pd.DataFrame([row for setting in settings for row in list_rows(run, *setting)])
-    return rows.groupby(["latency", "bandwidth"] if latencies else "bandwidth", sort=False).min().reset_index()
-
-
-def list_bucket_choices(scenario: Scenario) -> list[dict[str, int]]:
-    """Return the overrides of which a method takes the faster on each network, as in a report."""
-    return [{}, {"overlap.buckets": 1}] if scenario.overlap.overlaps_updates else [{}]
+        return pd.DataFrame([row for latency in latencies or [""] for row in list_rows(run, latency)])
 
 
 def measure_methods(

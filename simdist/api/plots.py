@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare_runs
+from simdist.results.compare.losses_in_time import parse_time_limit
 from simdist.results.io.run_reader import Run, align_runs
 from simdist.runs.retime.alignment import align_conditions
 from simdist.runs.retime.run_simulator import RunSimulator
@@ -120,6 +121,17 @@ class Plots:
             target: the loss to reach. Defaults to the target of a report.
         """
         return self._draw("time_vs_bandwidth", ax, self._compare_at(target))
+
+    def loss_vs_bandwidth(self, ax: Axes | None = None, *, time: float | str | None = None) -> Axes:
+        """Plot the lowest loss that each method reaches within a simulated time, at each retimed bandwidth.
+
+        Runs with token budgets give final losses. A pale line marks a loss from the middle of a schedule.
+
+        Args:
+            time: the time limit, such as ``"30s"``. Defaults to one in which all runs end at the highest bandwidth.
+        """
+        limit = parse_time_limit(time, "time")
+        return self._draw("loss_vs_bandwidth", ax, replace(self._compare_at(None), time_limit=limit))
 
     def speedup_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
         """Plot each method's speedup over the first, in time to a target loss, at each retimed bandwidth.

@@ -17,7 +17,9 @@ from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import list_labels, quote_label
+from simdist.results.compare.losses_in_time import list_timed_methods, parse_time_limit
 from simdist.results.compare.warnings import list_target_caveats
+from simdist.results.figures.bandwidth_figures import RETIME_HINT
 from simdist.results.figures.comparison import draw_selected
 from simdist.results.figures.print_width import parse_figure_width
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment, summarize_experiment
@@ -67,6 +69,7 @@ def report_command(
     figures: str | None = None,
     retime: Mapping[str, list[Any]] = {},
     originals: Sequence[Path] = (),
+    time: str | None = None,
 ) -> dict[str, Any]:
     """Write the report, print its summary, and return the data of all its tables.
 
@@ -86,6 +89,7 @@ def report_command(
         figures: comma-separated names of the only figures to write, in place of the report and its tables.
         retime: the timing keys and values at which the user has just had the runs retimed.
         originals: the user's folders, if ``paths`` are retimed copies of them.
+        time: the simulated time within which losses are compared by bandwidth; chosen automatically if None.
 
     Raises:
         InputError: if a path has no runs, a table or figure is unknown, or the output cannot be written safely.
@@ -93,8 +97,9 @@ def report_command(
     if figures is not None and (csv or latex or chosen or verbose):
         raise InputError("--figure writes no tables; expected none of --csv, --latex, --table and --verbose with it")
     inches = parse_figure_width(figure_width, "--figure-width")
+    limit = parse_time_limit(time, "--time")
     comparison = build_comparison(paths, target, split_keys(group_by), trusted, retime=retime, explained=True)
-    comparison = note_partial_settings(comparison, parse_set(changes))
+    comparison = _limit_time(note_partial_settings(comparison, parse_set(changes)), limit)
     folder = choose_report_folder(paths, out)
     tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
     if figures is not None:
@@ -134,6 +139,15 @@ def report_command(
         print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
     return {**build_report_data(comparison, utilization), "report": shown(page)}
+
+
+def _limit_time(comparison: Comparison, limit: float | None) -> Comparison:
+    if limit is None:
+        return comparison
+    if not list_timed_methods(comparison):
+        raise InputError(f"--time: got runs without losses or several bandwidths; {RETIME_HINT}")
+    rungs = {rung: replace(own, time_limit=limit) for rung, own in comparison.rungs.items()}
+    return replace(comparison, time_limit=limit, rungs=rungs)
 
 
 def split_keys(group_by: str | None) -> list[str] | None:

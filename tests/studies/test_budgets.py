@@ -12,7 +12,9 @@ from simdist.errors import InputError
 from simdist.optimizers import Rule
 from simdist.results.compare.budgets import find_best_losses
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import bytes_to_loss, final_loss, loss_curve, time_to_loss
+from simdist.results.compare.losses_in_time import choose_time_limit, measure_losses
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.comparison import draw_loss_in_time
@@ -230,6 +232,20 @@ def test_report_shows_the_best_loss_in_a_time(finished, call, tmp_path):  # noqa
     assert last["A"] == pytest.approx(np.interp(last["time limit"], seconds, losses))
     [drawn] = draw_loss_in_time(comparison)
     np.testing.assert_allclose(drawn.figure.axes[0].lines[1].get_data(), [seconds, losses])
+
+
+def test_losses_by_bandwidth_are_those_of_finished_budgets(finished):
+    comparison = compare([finished])
+    limit = choose_time_limit(comparison)
+    rate = comparison.timings.common[-1]
+    ends = [comparison.timings.steps[run][rate]["simulated_seconds"][-1] for run in comparison.shown_runs]
+    assert 0.9 * min(ends) < limit <= min(ends)
+    row = [row for row in build_report_data(comparison)["loss_in_time"] if row["network"] == rate_label(rate)][-1]
+    limit = row["time limit"]
+    data = build_report_data(replace(comparison, time_limit=limit))
+    for method, own in zip(comparison.shown, data["loss_by_bandwidth"], strict=True):
+        assert own[rate_label(rate)] == row[method.label]
+        assert measure_losses(comparison, method, limit, [rate]).is_final.all()
 
 
 def test_one_site_has_the_same_losses_at_its_own_times(finished):

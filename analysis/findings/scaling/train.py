@@ -22,7 +22,6 @@ import simdist
 from analysis.findings.fsdp.train import measure_losses
 from analysis.findings.ladder.train import read_rows, tune_method
 from analysis.findings.scaling import design
-from analysis.findings.step_times import list_bucket_choices
 from simdist import Scenario
 from simdist.scenario.overrides import override
 from simdist.studies.rungs import expand_rungs
@@ -47,10 +46,9 @@ def measure_steps(scenario: Scenario, out: Path) -> list[dict[str, Any]]:
     rows = []
     bandwidths = [f"{rate}Mbit/s" for rate in design.BANDWIDTHS]
     for in_turn, latency in product((False, True), design.LATENCIES):
-        choices = ({"overlap.in_turn": in_turn, **buckets} for buckets in list_bucket_choices(scenario))
-        retimed = (run.retime(changes, latency=latency, bandwidth=bandwidths) for changes in choices)
-        for rate, *timed in zip(design.BANDWIDTHS, *retimed, strict=True):
-            seconds = min(one.steps.simulated_seconds.diff()[cycle:].mean() for one in timed)
+        retimed = run.retime({"overlap.in_turn": in_turn}, latency=latency, bandwidth=bandwidths)
+        for rate, one in zip(design.BANDWIDTHS, retimed, strict=True):
+            seconds = one.steps.simulated_seconds.diff()[cycle:].mean()
             timing = {"in_turn": in_turn, "latency": latency, "mbit": rate}
             rows.append({"bytes": sent, "slow_bytes": slow, **timing, "seconds": seconds})
     return rows

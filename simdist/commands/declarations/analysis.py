@@ -186,7 +186,7 @@ def plan(
 
 class _ReportCommand(GroupedCommand):
     groups: ClassVar = {
-        "Comparison": "--target --group-by --retime --set",
+        "Comparison": "--target --time --group-by --retime --set",
         "Cluster": "--sites --gpus-per-site --site --cluster --link",
         "At real size (with --model)": "--model --tokens --network --measured --measured-on --trust",
         "Output": "--out --table --latex --csv --figure --figure-width --verbose --json",
@@ -237,11 +237,14 @@ def report(
     measured: options.MEASURED = None,
     measured_on: options.MEASURED_ON = None,
     trust: options.TRUST = False,
+    time: Annotated[
+        str | None, typer.Option("--time", metavar="T", help="Time limit of the figure loss_vs_bandwidth, as in 30s.")
+    ] = None,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    With --model, --set changes the plans, and --retime, --figure and --verbose do not apply. Without --model,
-    --network or cluster options, --set changes only the bandwidth that each method needs.
+    With --model, --set changes the plans, and --retime, --figure, --time and --verbose do not apply. Without
+    --model, --network or cluster options, --set changes only the bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results
@@ -256,7 +259,7 @@ def report(
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     networks = parse_over(retime or [], "--retime")
     planning = {"--tokens": tokens, "--measured": measured or measured_on, "--trust": trust}
-    recorded = {"--retime": retime, "--figure": figure, "--verbose": verbose}
+    recorded = {"--retime": retime, "--figure": figure, "--time": time, "--verbose": verbose}
     for option in (option for option, value in (planning if model is None else recorded).items() if value):
         raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
     with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars():
@@ -302,6 +305,7 @@ def report(
             figures=figure,
             retime=networks,
             originals=sources,
+            time=time,
         )
 
 

@@ -124,9 +124,9 @@ def merge_totals(columns: Sequence[Column]) -> Column:
 
 
 def find_best_losses(steps: StepColumns, seconds: Column, kind: LossKind) -> Column:
-    """Return the lowest final loss that a merged run reaches within each of ``seconds``; NaN if no budget has ended.
+    """Return the lowest loss that a run reaches within each of ``seconds``; NaN before its first.
 
-    Losses are interpolated linearly between budgets, as times to a loss are, and are never extrapolated.
+    Losses are interpolated linearly between budgets or evaluations, as times to a loss are, and are never extrapolated.
     """
     rows, losses = loss_curve(steps, kind)
     if not len(rows):
@@ -136,7 +136,7 @@ def find_best_losses(steps: StepColumns, seconds: Column, kind: LossKind) -> Col
     ends = ends[order]
     losses = losses[order]
     ended = np.searchsorted(ends, seconds, side="right")
-    best = np.minimum(np.interp(seconds, ends, losses), np.minimum.accumulate(losses)[ended - 1])
+    best = np.fmin(np.interp(seconds, ends, losses), np.fmin.accumulate(losses)[ended - 1])
     return np.where(ended > 0, best, np.nan)
 
 

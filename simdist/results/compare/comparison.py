@@ -223,6 +223,7 @@ class Comparison:
         link_map: the times at any bandwidth and latency, if they were simulated.
         link_obstacle: why they could not be.
         bucket_caveat: a sentence on a fixed number of buckets that slows a method down; empty if none does.
+        time_limit: the seconds within which losses are compared by bandwidth, if the user has set them.
         source: the runs' folders in a suggested command. Pages, which get shared, keep the placeholder.
         data: the results that do not depend on the chosen target; derived from the fields, unless given as ``shared``.
     """
@@ -249,6 +250,7 @@ class Comparison:
     link_map: LinkMap | None = None
     link_obstacle: str = ""
     bucket_caveat: str = ""
+    time_limit: float | None = None
     source: str = "RUNS"
     shared: InitVar[ComparisonData | None] = None
     data: ComparisonData = field(init=False, repr=False)

@@ -22,11 +22,13 @@ class MethodTimes(NamedTuple):
         parts: the patches of each kind of step, whose times add up.
         targets: by target loss, the indices of each seed's time to it. A target that a seed misses is absent.
         curve: the indices of the times of its loss curve's points.
+        paid: likewise, of the times at which a worker can hold those points' models.
     """
 
     parts: Sequence[Sequence[Patch]]
     targets: Mapping[float, Sequence[int]]
     curve: Sequence[int]
+    paid: Sequence[int]
 
     def interpolate(self, loss: float, rates: float | Column, latencies: float | Column) -> Column:
         """Return the seconds to a target, as a geometric mean over seeds; NaN where unknown."""

@@ -37,6 +37,7 @@ from simdist.results.figures.loss import (
     plot_metric_vs_steps,
     select_thin_lines,
 )
+from simdist.results.figures.loss_vs_bandwidth import LOSS_FIGURE, draw_loss_vs_bandwidth
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.figures.print_width import drawing_for_width, fit_to_width
@@ -368,6 +369,7 @@ FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     **SCALING_FIGURES,
     LADDER_FIGURE: draw_ladder,
     "time_vs_bandwidth": _limit(draw_time_vs_bandwidth),
+    LOSS_FIGURE: _limit(draw_loss_vs_bandwidth),
     "speedup_vs_bandwidth": _limit(draw_speedup),
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,

@@ -18,7 +18,13 @@ from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_over_seeds, t_critical_value
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.link_surface import ACCURACY, Patch
-from simdist.results.compare.loss_metrics import LossKind
+from simdist.results.compare.loss_metrics import UNSENT_SECONDS, LossKind, loss_curve, read_paid_seconds
+from simdist.results.compare.losses_in_time import (
+    choose_time_limit,
+    list_time_limits,
+    list_timed_methods,
+    measure_one_site_loss,
+)
 from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
@@ -45,9 +51,11 @@ _SYMBOLS = {
 
 
 def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
-    """Return JSON data for the interactive charts: loss ``curves``, and a step breakdown per method in ``steps``."""
+    """Return JSON data for the interactive charts: loss ``curves``, time ``limits``, and breakdowns of ``steps``."""
+    limits = _list_limits(comparison)
     return {
-        "curves": _curves(comparison, assign_styles(comparison)),
+        "curves": _curves(comparison, assign_styles(comparison), limits),
+        "limits": {"stops": limits, "start": limits.index(choose_time_limit(comparison))} if limits else None,
         "steps": [{"name": label, **_step_breakdown(run, comparison)} for label, run in comparison.first_runs.items()],
     }
 
@@ -58,7 +66,7 @@ def build_alternative_data(comparison: Comparison) -> list[dict[str, Any]]:
     return [
         {
             "name": name,
-            "curves": _curves(other, styles),
+            "curves": _curves(other, styles, _list_limits(comparison)),
             "stop": None if other.lacks_losses else _describe_stop(other, styles),
         }
         for name, _, other, _ in comparison.alternatives
@@ -92,6 +100,7 @@ def build_link_data(comparison: Comparison, losses: Sequence[float]) -> dict[str
             "parts": [[*map(_describe_patch, patches)] for patches in times.parts],
             "targets": [*map(times.targets.get, losses)],
             "curve": times.curve,
+            "paid": times.paid,
         }
         for method, cell in zip(comparison.shown, build_loss_cells(comparison), strict=True)
         if (times := links.methods.get(method.label))
@@ -113,7 +122,15 @@ def _describe_patch(patch: Patch) -> dict[str, Any]:
     return {"borders": patch.borders.tolist(), "planes": [[*map(_to_json, plane)] for plane in patch.planes]}
 
 
-def sample_curve(
+def sample_times(method: Method, tables: Mapping[Run, StepColumns], kind: LossKind) -> list[Column]:
+    """Return the seconds of the points that the page shows and, if they may differ, :func:`read_paid_seconds`."""
+    times = [_sample_curve(method, tables, kind, itemgetter("simulated_seconds"))]
+    if any(UNSENT_SECONDS in run.steps for run in method.runs):
+        times.append(_sample_curve(method, tables, kind, lambda steps: read_paid_seconds(steps, kind)))
+    return times
+
+
+def _sample_curve(
     method: Method, tables: Mapping[Run, StepColumns], kind: LossKind, x: Callable[[StepColumns], Column]
 ) -> Column:
     """Return the mean of ``x`` over seeds at the points of a method's loss curve that the page shows."""
@@ -168,7 +185,17 @@ def _describe_style(style: LineStyle) -> dict[str, Any]:
     return {"color": style.color, "dashes": _svg_dashes(style.dashes), "symbol": _SYMBOLS[style.marker], "fill": fill}
 
 
-def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str, Any] | None:
+def _list_limits(comparison: Comparison) -> list[float]:
+    return list_time_limits(comparison) if list_timed_methods(comparison) else []
+
+
+def _describe_one_site(comparison: Comparison, limit: float) -> dict[str, Any] | None:
+    for label, (losses, is_final) in measure_one_site_loss(comparison, limit).items():
+        return {"name": label, "loss": _to_json(losses.mean)[0], "isFinal": bool(is_final[0])}
+    return None
+
+
+def _curves(comparison: Comparison, styles: Mapping[str, LineStyle], limits: Sequence[float]) -> dict[str, Any] | None:
     if comparison.lacks_losses:
         return None
     kind = comparison.target.kind
@@ -180,8 +207,15 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
         keep = _choose_points(len(steps))
 
         def sample(tables: Mapping[Run, StepColumns], column: str) -> list[float | None]:
-            return _to_json(sample_curve(method, tables, kind, itemgetter(column)))
+            return _to_json(_sample_curve(method, tables, kind, itemgetter(column)))
 
+        def find_best(steps: StepColumns) -> Column:
+            rows, losses = loss_curve(steps, kind)
+            best = np.full(len(steps["step"]), np.nan)
+            best[rows] = np.fmin.accumulate(losses)
+            return best
+
+        times = [[*map(_to_json, sample_times(method, tables, kind))] for _, tables in networks]
         return {
             "name": method.label,
             **_describe_style(styles[method.label]),
@@ -190,7 +224,11 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
             "steps": _to_json(steps[keep]),
             "bytes": sample(own, "sent_bytes_total"),
             "slowLinkBytes": sample(own, "slow_link_bytes") if comparison.data.uses_slow_links else None,
-            "seconds": [sample(tables, "simulated_seconds") for _, tables in networks],
+            "seconds": [own[0] for own in times],
+            "paid": [own[1] for own in times] if times[0][1:] else None,
+            "best": _to_json(_sample_curve(method, own, kind, find_best)),
+            "isFinished": all(run.finished for run in method.runs),
+            "hasBudgets": method in comparison.budgeted,
         }
 
     return {
@@ -199,6 +237,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str
         "target": comparison.target.plain_loss,
         "networks": ["each run's own network" if name == OWN_NETWORK else name for name, _ in networks],
         "lines": [line(method) for method in comparison.shown if not method.lacks_loss(kind)],
+        "alone": [_describe_one_site(comparison, limit) for limit in limits],
     }
 
 

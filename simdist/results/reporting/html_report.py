@@ -72,6 +72,7 @@ from simdist.results.summary_tables.comparison import (
     winners_table,
 )
 from simdist.results.summary_tables.ladder import build_ladder_table, describe_order, export_by_rung, stack_tables
+from simdist.results.summary_tables.losses_in_time import build_loss_by_bandwidth_table
 from simdist.results.summary_tables.partition import partition_table
 from simdist.results.summary_tables.runs import run_table
 from simdist.results.summary_tables.scaling import build_scaling_table, build_scaling_winner_table
@@ -209,7 +210,11 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates = [mark_near_misses(table, comparison) for table in candidates]
     candidates.insert(1, build_fastest_table(comparison))
     candidates.insert(0, build_condition_table(comparison))
-    candidates += [build_bottleneck_table(comparison), build_timing_table(comparison)]
+    candidates += [
+        build_loss_by_bandwidth_table(comparison),
+        build_bottleneck_table(comparison),
+        build_timing_table(comparison),
+    ]
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [*_build_scaling_tables(comparison), *(one.mark_origin(comparison.origin) for one in candidates if one.rows)]
@@ -414,6 +419,8 @@ def _commands(comparison: Comparison, folder: Path) -> list[str]:
     if (target := comparison.target).by_hand:
         relation = f"{target.quantity}{'>=' if target.metric.sign < 0 else '<='}" if target.metric else ""
         options += ["--target", f"{relation}{target.value!r}"]
+    if comparison.time_limit is not None:
+        options += ["--time", repr(comparison.time_limit)]
     return [*lines, format_command("report", "again", *options)]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 
@@ -22,6 +22,7 @@ from simdist.results.summary_tables.base import (
     mean_cell,
     seconds_text,
 )
+from simdist.units import round_to_digits
 
 
 def build_budget_table(comparison: Comparison) -> Table:
@@ -67,13 +68,8 @@ def _choose_limits(tables: Sequence[StepColumns], kind: LossKind) -> list[float]
     if not (ends := [one for one in ends if len(one) and one.min() > 0]):
         return []
     first, last = max(one.min() for one in ends), min(one.max() for one in ends)
-    return sorted({_round(first, math.ceil), _round(math.sqrt(first * last), round), _round(last, math.floor)})
-
-
-def _round(value: float, to_integer: Callable[[float], int]) -> float:
-    """Round to two significant digits."""
-    exponent = math.floor(math.log10(value)) - 1
-    return float(f"{to_integer(value / 10.0**exponent)}e{exponent}")
+    middle = round_to_digits(math.sqrt(first * last), 2, round)
+    return sorted({round_to_digits(first, 2, math.ceil), middle, round_to_digits(last, 2, math.floor)})
 
 
 def _build_cell(runs: Sequence[Run], tables: Mapping[Run, StepColumns], limit: float, kind: LossKind) -> Cell:

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import count, islice
-from operator import itemgetter
 
 import numpy as np
 
@@ -135,7 +134,8 @@ class _LinkMapper:
         ]
         indices = count(2)
         targets = {float(loss): [*islice(indices, len(method.runs))] for loss in losses}
-        return MethodTimes(parts, targets, [*islice(indices, len(self._time_curve(method, stored)))])
+        curves = [[*islice(indices, len(times))] for times in self._time_curves(method, stored)]
+        return MethodTimes(parts, targets, curves[0], curves[-1])
 
     def _split_steps(self, method: Method) -> tuple[list[dict[Run, Column]], list[dict[str, int]]]:
         """Return masks of a method's steps, and overrides such that each mask's time is the least under any of them.
@@ -189,7 +189,8 @@ class _LinkMapper:
             tables[run] = _mask_steps(steps, masks[run]) if masks else steps
         step = np.mean([steps["simulated_seconds"][-1] / len(steps["step"]) for steps in tables.values()])
         compute = np.mean([steps["compute_seconds"].mean() for steps in tables.values()])
-        return np.array([step, compute, *self._time_targets(tables, losses).flat, *self._time_curve(method, tables)])
+        targets = self._time_targets(tables, losses).ravel()
+        return np.concatenate([[step, compute], targets, *self._time_curves(method, tables)])
 
     def _time_targets(self, tables: Mapping[Run, StepColumns], losses: Column) -> Column:
         """Return the seconds to each loss: [losses, seeds]."""
@@ -197,7 +198,7 @@ class _LinkMapper:
         seconds = [value_at_targets(steps, read_paid_seconds(steps, kind), losses, kind) for steps in tables.values()]
         return np.column_stack(seconds)
 
-    def _time_curve(self, method: Method, tables: Mapping[Run, StepColumns]) -> Column:
-        from simdist.results.reporting.explorer_data import sample_curve  # imports matplotlib
+    def _time_curves(self, method: Method, tables: Mapping[Run, StepColumns]) -> list[Column]:
+        from simdist.results.reporting.explorer_data import sample_times  # imports matplotlib
 
-        return sample_curve(method, tables, self._comparison.target.kind, itemgetter("simulated_seconds"))
+        return sample_times(method, tables, self._comparison.target.kind)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import json
 import math
 import os
@@ -14,6 +15,12 @@ import numpy as np
 import pytest
 
 from simdist.results.compare.comparison import Alternative, Comparison
+from simdist.results.compare.losses_in_time import (
+    choose_time_limit,
+    list_time_limits,
+    measure_losses,
+    measure_one_site_loss,
+)
 from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.target_stops import choose_target_stops
@@ -70,6 +77,8 @@ def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
     check_targets(page, comparison)
     check_downloads(page, comparison, tmp_path)
     check_curves(page)
+    check_losses_in_time(page, comparison)
+    check_address(page)
     check_step_breakdown(page)
     check_tables(page)
     check_layout(page)
@@ -200,6 +209,48 @@ def check_curves(page):
     chart.locator(".scatterlayer .trace").nth(3).wait_for(state="detached")  # a line and the edges of its band remain
 
 
+def read_losses_in_time(page):
+    """Return method -> bandwidth -> the loss that the chart draws, and whether it is final."""
+    traces = page.locator("#within .drawn").evaluate("chart => chart.data.filter(one => one.text)")
+    return {
+        html.unescape(one["name"]): {
+            rate: (loss, "mid" not in text) for rate, loss, text in zip(one["x"], one["y"], one["text"], strict=True)
+        }
+        for one in traces
+    }
+
+
+def check_losses_in_time(page, comparison):
+    limits = list_time_limits(comparison)
+    for at in (len(limits) // 3, limits.index(choose_time_limit(comparison)), len(limits) - 1):
+        page.get_by_role("slider", name="Time limit").fill(str(at))
+        drawn = read_losses_in_time(page)
+        for method in comparison.shown:
+            rates = [*drawn[method.label]]
+            losses, is_final = measure_losses(comparison, method, limits[at], rates)
+            values, finals = zip(*drawn[method.label].values(), strict=True)
+            assert np.array(values, dtype=float) == pytest.approx(losses.mean, rel=2e-4, nan_ok=True)
+            assert [*finals] == is_final.tolist()
+        [alone] = measure_one_site_loss(comparison, limits[at]).values()
+        last = page.locator("#within .drawn").evaluate("chart => chart.data.at(-1).y[0]")
+        assert last == pytest.approx(alone.losses.mean[0], rel=1e-4)
+
+
+def check_address(page):
+    def read_controls():
+        return page.locator(".slider output").all_inner_texts(), page.inner_text("#winner")
+
+    before = read_controls()
+    assert "target=1.5&bandwidth=10Gbit/s&time=" in page.url
+    address = page.url
+    page.goto(address.partition("#")[0] + "#bandwidth=10Mbit/s")  # changes only the fragment
+    page.locator("#winner", has_text="10 Mbit/s").wait_for()
+    page.goto("about:blank")
+    page.goto(address)
+    page.locator("#winner", has_text="10 Gbit/s").wait_for()
+    assert read_controls() == before
+
+
 def check_step_breakdown(page):
     section = page.locator("#inside")
     section.locator("summary").click()
@@ -216,6 +267,7 @@ def check_tables(page):
     for first in ("AdamW, one site alone", "AdamW"):
         page.locator("#headline th", has_text="slow-link bytes").click()
         assert page.locator("#headline td").first.inner_text() == first
+    page.click("#tables > summary")
     page.click("#runs summary")
     page.fill("#runs input", "dion")
     assert page.locator("#runs tbody tr:visible").count() == 5
@@ -223,7 +275,7 @@ def check_tables(page):
 
 def check_layout(page):
     page.add_script_tag(path=Path(__file__).with_name("page_check.js"))
-    page.locator("body > details").evaluate_all("all => all.forEach(each => { each.open = true; })")
+    page.locator("body > details, #tables > details").evaluate_all("all => all.forEach(each => { each.open = true; })")
     assert "`" not in page.inner_text("body")
     page.get_by_label("Loss against").select_option(index=0)
     page.get_by_label("log x-axis").check()

@@ -1,5 +1,6 @@
 """A report's times on other links, in Python and in the page, against real retimings."""
 
+import math
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import simdist
 from simdist.commands import report_command
 from simdist.commands.report_command import _print_summary
+from simdist.results.compare.budgets import find_best_losses
 from simdist.results.compare.link_surface import ACCURACY
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.figures.link_map import draw_best_by_link
@@ -22,6 +24,7 @@ from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.runs.site_options import SiteOptions
 from simdist.studies.comparison import build_comparison
+from simdist.units import parse_time
 from tests.results.reporting import test_browser
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
 from tests.schedules.test_invariants import configure
@@ -211,6 +214,7 @@ def test_the_page_answers_for_a_typed_link(runs, comparison, page, tmp_path, mon
             is_clear = table[second][0] >= (1 + ACCURACY) * table[first][0]
             assert page.inner_text("#answer b") == (first if is_clear else "No clear winner")
     check_step_and_curve(page, runs["AdamW"][0])
+    check_charts_follow_the_latency(page, runs)
     check_close_leads(page, comparison)
     check_click(page)
     check_pair(page, comparison)
@@ -235,6 +239,32 @@ def check_step_and_curve(page, run):
     end = page.locator("#curves .drawn").evaluate("chart => chart.data.find(one => one.name === 'AdamW').x.at(-1)")
     assert end == pytest.approx(total, rel=ACCURACY)
     assert "network.latency=10ms" in page.inner_text("#setting")
+
+
+def check_charts_follow_the_latency(page, runs):
+    for rate, latency in ((1e7, 0.08), (1e10, 0.08), (1e10, 0.003)):
+        table = enter_link(page, str(rate / 1e6), str(1e3 * latency))
+        winner = min(table, key=table.get).partition(",")[0]
+        race = page.locator("#race .drawn").evaluate("chart => [chart.data, chart.layout.shapes]")
+        for label, own in runs.items():
+            line = next(one for one in race[0] if one["name"] == label and one["mode"] == "lines")
+            seconds = np.interp(math.log(rate), np.log(line["x"]), line["y"])
+            assert seconds == pytest.approx(retime(own, rate, latency), rel=ACCURACY)
+        ranges = [one for one in race[1] if one.get("name") == "range"]
+        [at] = [at for at, one in enumerate(ranges) if one["x0"] <= rate <= one["x1"]]
+        assert page.locator("#conclusion dd b").nth(at).inner_text().startswith(winner)
+        assert f"at a latency of {1e3 * latency:g} ms" in page.inner_text("#conclusion")
+        limit = parse_time(page.locator("#within output").inner_text().replace(" ", ""))
+        loss, _ = test_browser.read_losses_in_time(page)["AdamW"][rate]
+        tables = [run.retime(bandwidth=rate, latency=latency / 2)[0].record.steps for run in runs["AdamW"]]
+        bounds = [find_best_losses(one, limit * np.array([1 + ACCURACY, 1 - ACCURACY]), "validation") for one in tables]
+        low, high = np.mean(bounds, axis=0)
+        assert math.isnan(high) if loss is None else low - 1e-3 <= loss <= np.nan_to_num(high, nan=np.inf) + 1e-3
+    assert "#bandwidth=10000.0Mbit/s&latency=3.0ms&target=" in page.url
+    answer = page.inner_text("#answer")
+    page.reload()
+    page.locator("#answer", has_text="3 ms").wait_for()
+    assert page.inner_text("#answer") == answer
 
 
 def check_close_leads(page, comparison):

@@ -32,10 +32,18 @@ function plot(box, traces, { height = 360, top = 0, ...layout }, origin = "") {
 // the seconds at a bandwidth, given ascending [bandwidth, seconds]; linear in 1 / bandwidth, as in interpolation.py
 function interpolate(points, rate) {
   const above = points.findIndex(([known]) => known >= rate);
-  if (above < 1) return points.at(above)[1];
+  if (above < 1 || points[above][0] === rate) return points.at(above)[1];
   const [[low, slow], [high, fast]] = points.slice(above - 1);
   return fast + (slow - fast) * (1 / rate - 1 / high) / (1 / low - 1 / high);
 }
+
+function describeBandwidthAxis(rates) {
+  const margin = (rates.at(-1) / rates[0]) ** 0.03;
+  return axis("Bandwidth per link (bit/s, log scale)", { ...LOG, tickformat: "~s", hoverformat: ".3~s", ...limit(rates[0] / margin, rates.at(-1) * margin, true) });
+}
+
+const markBandwidth = (rates, selected) => selected >= rates[0] && selected <= rates.at(-1)
+  ? [{ type: "line", layer: "below", x0: selected, x1: selected, yref: "paper", y0: 0, y1: 1, line: { color: "rgba(0, 114, 178, 0.2)", width: 5 } }] : [];
 
 // the shapes and labels of the ranges; `locate` gives a bandwidth's position in pixels
 function shadeRanges(ranges, locate) {
@@ -61,7 +69,7 @@ function shadeRanges(ranges, locate) {
 
 // plots the times to a target or, given the `baseline`'s line, the speedups over it
 function plotTimes(box, { rates, styles }, stop, selected, baseline, origin) {
-  const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...stop.lines.map(line => line.points.at(-1)[1])));
+  const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...stop.lines.flatMap(line => line.points.map(point => point[1])).filter(isFinite)));
   const span = Math.log10(rates.at(-1) / rates[0]), dense = Array.from({ length: 81 }, (_, at) => rates[0] * 10 ** (span * at / 80));
   const evaluate = (points, x) => x.map(rate => baseline ? interpolate(baseline.points, rate) / interpolate(points, rate) : interpolate(points, rate) / size);
   // returns the simulated points, the line through them and a legend entry; by its uid, a method stays hidden when the target changes
@@ -94,12 +102,39 @@ function plotTimes(box, { rates, styles }, stop, selected, baseline, origin) {
   const title = baseline ? literal(`Speedup over ${baseline.name}${isLog ? " (log scale)" : ""}`) : `Simulated time (${unit}, log scale)`;
   const limits = baseline && { ticksuffix: "×", ...limit(0.93 * Math.min(...values), 1.07 * Math.max(...values), isLog) };
   const shading = shadeRanges(stop.ranges, rate => 0.94 * (box.clientWidth - 100) * Math.log10(rate / rates[0]) / span);
-  if (selected >= rates[0] && selected <= rates.at(-1)) shading.shapes.push({ type: "line", layer: "below", x0: selected, x1: selected, yref: "paper", y0: 0, y1: 1, line: { color: "rgba(0, 114, 178, 0.2)", width: 5 } });
-  const margin = 10 ** (0.03 * span);
+  shading.shapes.push(...markBandwidth(rates, selected));
   return plot(box, traces, {
     ...shading, height: box.clientWidth < 450 ? 330 : 350, hovermode: "x unified", uirevision: baseline ? "speedup" : "time",
-    xaxis: axis("Bandwidth per link (bit/s, log scale)", { ...LOG, tickformat: "~s", hoverformat: ".3~s", ...limit(rates[0] / margin, rates.at(-1) * margin, true) }),
-    yaxis: axis(`${title}<br>to ${literal(stop.goal)}`, { ...scale, ...limits }),
+    xaxis: describeBandwidthAxis(rates), yaxis: axis(`${title}<br>to ${literal(stop.goal)}`, { ...scale, ...limits }),
+  }, origin);
+}
+
+// returns the lowest loss of a curve within `limit`, given the seconds of its points, as in find_best_losses
+function findLossWithin({ loss, best, isFinished, hasBudgets }, seconds, limit) {
+  const ended = seconds.filter(time => time <= limit).length, last = ended - 1;
+  if (!ended || seconds.some(isNaN)) return { loss: null };
+  const between = loss[last] + (loss[ended] - loss[last]) * (limit - seconds[last]) / (seconds[ended] - seconds[last]);
+  return { loss: between < best[last] && loss[ended] !== null ? between : best[last], isFinal: isFinished && (hasBudgets || ended === seconds.length) };
+}
+
+// plots the loss within `seconds` against bandwidth; `readSeconds` gives the times of a line's points at a bandwidth
+function plotLosses(box, { lines, loss }, { rates, readSeconds, seconds, alone, selected }, origin) {
+  const PALE = 0.45, dense = [...new Set([...spaceByLog([rates[0], rates.at(-1)], 80), ...rates])].sort((one, other) => one - other);
+  const traces = lines.flatMap((line, index) => {
+    const points = dense.map(rate => findLossWithin(line, readSeconds(line, rate), seconds));
+    const marker = { ...mark(line), size: dense.map(rate => rates.includes(rate) ? 6 : 0) };
+    const shared = { x: dense, name: literal(line.name), legendgroup: `method${index}`, mode: "lines+markers", line: stroke(line), marker, showlegend: false };
+    const text = points.map(point => point.loss?.toPrecision(4) + (point.isFinal ? "" : ", mid-schedule"));
+    return [
+      { ...shared, y: points.map(point => point.loss), text, hoverinfo: "text+name", opacity: PALE },
+      { ...shared, y: points.map(point => point.isFinal ? point.loss : null), hoverinfo: "skip" },
+      { ...shared, x: [rates[0]], y: [null], marker: mark(line), showlegend: true },
+    ];
+  });
+  if (alone) traces.push({ name: literal(alone.name), x: dense, y: dense.map(() => alone.loss), mode: "lines", line: { color: "#999", width: 4 }, opacity: alone.isFinal ? 0.7 : 0.7 * PALE, hoverinfo: "y+name" });
+  return plot(box, traces, {
+    height: 330, hovermode: "x unified", uirevision: seconds, shapes: markBandwidth(rates, selected),
+    xaxis: describeBandwidthAxis(rates), yaxis: axis(`${literal(loss)}<br>within ${format(SECONDS, seconds)}`, { hoverformat: ".4r" }),
   }, origin);
 }
 
@@ -119,7 +154,7 @@ function plotCurves(box, { lines, loss, limits }, { over, network, logX, logY, w
   const autorangeoptions = whole ? {} : { clipmax: Math.max(limits[1], (target ?? -Infinity) + (limits[1] - limits[0]) / 12), ...(!logY || limits[0] > 0) && { clipmin: limits[0] } };
   const notes = [unit, logX && "log scale"].filter(Boolean).join(", ");
   return plot(box, traces, {
-    height: 400, uirevision: view, hoverdistance: 60,
+    height: 330, uirevision: view, hoverdistance: 60,
     xaxis: axis(over.words + (notes && ` (${notes})`) + (network && `<br>at ${network}`), { hoverformat: ",.4~r", ...logX ? LOG : { type: "linear", rangemode: "tozero" } }),
     yaxis: axis(literal(loss) + (logY ? ", log scale" : ""), { autorangeoptions, ...logY ? LOG : { type: "linear" } }),
     // a pale band, because every dash pattern may belong to a method

@@ -42,12 +42,19 @@ function rankChoices(target, link) {
 const findLeaders = (choices, accuracy = data.links.accuracy) =>
   choices.some(({ seconds }) => isNaN(seconds)) ? null : choices.filter(({ seconds }) => seconds < (1 + accuracy) * choices[0].seconds);
 
-// whether two methods share several seeds, and Student's t interval of their paired differences includes zero
+const getColor = choice => choice.read ? data.targets.styles[choice.name].color : "#999999";
+
+// the half-width of Student's t interval for the mean of `values`; NaN for a single one
+function measureHalfWidth(values) {
+  const mean = average(values), freedom = values.length - 1;
+  return data.links.critical[freedom - 1] * Math.sqrt(average(values.map(value => (value - mean) ** 2)) / freedom);
+}
+
+// whether two methods share several seeds, and the interval of their paired differences includes zero
 function isUndecided(winner, rival) {
   if (!winner.logs || !rival.logs) return false;
   const gaps = winner.seeds.map((seed, at) => rival.logs[rival.seeds.indexOf(seed)] - winner.logs[at]).filter(gap => !isNaN(gap));
-  const mean = average(gaps), freedom = gaps.length - 1;
-  return freedom > 0 && mean <= data.links.critical[freedom - 1] * Math.sqrt(average(gaps.map(gap => (gap - mean) ** 2)) / freedom);
+  return average(gaps) <= measureHalfWidth(gaps);
 }
 
 // Transfer is the time that the link's rate adds without any latency, and waiting is the rest.
@@ -96,6 +103,52 @@ function tabulateChoices(choices, link) {
   });
 }
 
+// Returns a stop like those of `targets.stops`, at any latency and over the bandwidths `rates`.
+function followLatency(target, latency, rates) {
+  const stop = data.targets.stops[target], span = [rates[0], rates.at(-1)];
+  const lines = stop.lines.map(({ name, miss }) => {
+    const method = data.links.methods.find(one => one.name === name), indices = miss ? method.paid.slice(-1) : method.targets[target];
+    const readLogs = rate => indices.map(readTimes(method, [rate, latency])).map(Math.log);
+    const points = [...new Set([...spaceByLog(span, 80), ...rates])].sort((one, other) => one - other).map(rate => [rate, Math.exp(average(readLogs(rate)))]);
+    return { name, miss, points, factor: rates.map(rate => Math.exp(measureHalfWidth(readLogs(rate)))) };
+  });
+  return { ...stop, lines, ranges: findRanges(spaceByLog(span, 600), rate => rankChoices(target, [rate, latency])) };
+}
+
+// returns the ranges of the ascending `rates` in which one choice is first, each with its largest lead
+function findRanges(rates, rankAt) {
+  const ranges = [];
+  let last = null;
+  for (const rate of rates) {
+    const choices = rankAt(rate), [first, second] = choices;
+    if (!findLeaders(choices)?.length) {
+      last = null;
+      continue;
+    }
+    if (last?.name !== first.name) {
+      if (last) Object.assign(last, { high: rate, end: format(RATES, +rate.toPrecision(2)) });
+      const names = first.read ? [first.name] : [`${first.method} on one site alone`, "one site"];
+      ranges.push(last = { name: first.name, names, color: getColor(first), low: rate, lead: 1 });
+    }
+    Object.assign(last, { high: rate, lead: Math.max(last.lead, (second?.seconds ?? Infinity) / first.seconds) });
+  }
+  return ranges;
+}
+
+// returns the nodes of a conclusion, for a stop of followLatency
+function stateRanges({ goal, ranges, missed, lines }, latency) {
+  const round = rate => format(RATES, +rate.toPrecision(2)), { accuracy } = data.links;
+  const rows = ranges.flatMap(({ low, high, names, color, lead }) => [
+    make("dt", { style: `background: ${color}40` }, `${round(low)} to ${round(high)}`), make("dd", {}, make("b", {}, names[0])),
+    make("dd", {}, lead < 1 + accuracy ? `below ${percent(accuracy)}` : isFinite(lead) ? `up to ${+lead.toPrecision(2)}×` : "")]);
+  const misses = [...missed, ...lines.filter(line => line.miss).map(line => line.name)];
+  return [
+    make("p", {}, `Fastest to ${goal} at a latency of ${formatLatency(latency)}, by bandwidth:`),
+    make("dl", { class: "leads" }, make("dt", {}, "range"), make("dd", {}, "fastest"), make("dd", {}, "lead"), ...rows),
+    make("p", { class: "hint" }, misses.length ? `Not reached by ${listNames(misses)}. ` : "",
+      `These ranges are interpolated, and not tested for significance or under other assumptions. The report's own latency is ${formatLatency(data.links.start[1])}.`)];
+}
+
 // says over which of the ascending `rates` each of two choices leads, given the leaders at a rate
 function describePair(rates, findAt, tie) {
   const spans = [];
@@ -118,7 +171,7 @@ function plotMap(box, findAt, link, origin) {
   const names = links.map(row => row.map(own => {
     const leaders = findAt(own), winner = leaders?.length === 1 && leaders[0];
     const name = winner ? winner.name : !leaders ? "not interpolated" : leaders.length ? `lead below ${percent(accuracy)}` : "not reached";
-    regions.set(name, winner ? winner.read ? data.targets.styles[name].color : "#bbbbbb" : leaders ? "#ffffff" : "#443322");
+    regions.set(name, winner ? getColor(winner) : leaders ? "#ffffff" : "#443322");
     return name;
   }));
   const order = [...regions.keys()], rounded = links.map(row => row.map(own => own.map(value => +value.toPrecision(2))));

@@ -41,16 +41,19 @@ addEventListener("click", ({ target }) => {
 
 // --- target, bandwidth and assumptions -------------------------------------------------------------------------------
 
-// adds a slider over `texts` if there is a choice, and returns its input
-function addSlider(words, texts, value) {
+// adds a slider over `texts` if there is a choice, keeps it in the address under `key`, and returns its input
+function addSlider(key, words, texts, value, box = find("sliders")) {
   const input = make("input", { type: "range", min: 0, max: texts.length - 1, value, "aria-label": words }), output = make("output");
   (input.oninput = () => { input.ariaValueText = output.textContent = texts[input.value]; })();
-  if (texts.length > 1) find("sliders").append(make("label", {}, words, input, output));
+  if (texts.length > 1) {
+    box.append(make("label", { class: "slider" }, words, input, output));
+    keepChoice(key, input, texts);
+  }
   return input;
 }
 
 // the note above a chart, which stays with it when it is downloaded
-const describeSource = alternative => [origin, alternative?.name].filter(Boolean).join("; ");
+const describeSource = (alternative, link) => [origin, alternative?.name, link && `latency ${formatLatency(link[1])}`].filter(Boolean).join("; ");
 
 // calls `draw` now, and whenever a control changes
 function follow(draw) {
@@ -64,15 +67,20 @@ function addAssumptions(target) {
   label.className = "select";
   // The alternatives are simulated for the report's own target.
   if (target) {
-    select.oninput = () => { target.value = data.targets.start; target.oninput(); };
+    select.oninput = () => {
+      if (+select.value) target.value = data.targets.start;
+      target.oninput();
+    };
     target.addEventListener("input", () => { select.value = 0; });
   }
-  if (data.alternatives.length) find("sliders").append(label);
+  if (data.alternatives.length) {
+    find("sliders").append(label);
+    keepChoice("assumptions", select, [...select.options].map(option => option.text.replaceAll(" ", "-")));
+  }
   follow(() => {
     const [kind, at] = +select.value ? ["alternative", select.value - 1] : ["stop", target?.value ?? 0];
-    const [conclusion, results] = document.querySelectorAll(`template.${kind}`)[at].content.cloneNode(true).children;
-    find("conclusion").replaceChildren(conclusion);
-    find("results").replaceChildren(results);
+    const parts = [...document.querySelectorAll(`template.${kind}`)[at].content.cloneNode(true).children];
+    ["conclusion", "results", "caveats"].forEach((id, at) => find(id).replaceChildren(parts[at]));
   });
   return () => data.alternatives[select.value - 1];
 }
@@ -81,9 +89,11 @@ const announce = () => find("sliders").dispatchEvent(new Event("input"));
 
 // adds the fields of the reader's link, and returns functions that read it (null if it is invalid) and set it
 function addLinkFields({ start, rates, latencies }) {
-  const fields = [["Your bandwidth (Mbit/s)", parseRate, rates, 1e6], ["One-way latency (ms)", parseLatency, latencies, 1e-3]].map(([words, parse, [low, high], unit]) => {
-    const input = make("input", { type: "text", autocomplete: "off", autocapitalize: "off", spellcheck: false });
-    find("sliders").append(make("label", { class: "typed" }, `${words} `, input));
+  const kinds = [["bandwidth", "Your bandwidth", "Mbit/s", parseRate, rates], ["latency", "One-way latency", "ms", parseLatency, latencies]];
+  const fields = kinds.map(([key, words, symbol, parse, [low, high]]) => {
+    const input = make("input", { type: "text", autocomplete: "off", autocapitalize: "off", spellcheck: false }), unit = parse("1");
+    find("sliders").append(make("label", { class: "typed" }, `${words} (${symbol}) `, input));
+    addressed.set(key, { get: () => input.value.replaceAll(" ", "") + (/\d\s*$/.test(input.value) ? symbol : ""), set(text) { input.value = text.replace(new RegExp(`(?<=\\d)${symbol}$`), ""); } });
     return {
       write(value) { input.value = +(value / unit).toPrecision(12); },
       read() {
@@ -137,8 +147,9 @@ function showLink({ rates, latencies, routeLinks }, chart, target, bandwidth, ge
   follow(() => {
     // Other assumptions are simulated only at the report's own bandwidths.
     const isTyped = !getAlternative(), link = typed.get(), { goal } = data.targets.stops[target.value];
-    for (const element of [find("link"), ...document.querySelectorAll(".typed")]) element.hidden = !isTyped;
+    for (const element of [...["link", "map", "simulated"].map(find), ...document.querySelectorAll(".typed")]) element.hidden = !isTyped;
     for (const element of [find("winner"), bandwidth.parentNode ?? bandwidth]) element.hidden = isTyped;
+    if (isTyped !== find("simulated").contains(find("headline"))) isTyped ? find("simulated").lastChild.append(find("headline")) : find("map").before(find("headline"));
     if (!isTyped) return;
     const choices = link && rankChoices(target.value, link);
     const expected = `Enter a bandwidth from ${rates.map(rate => format(RATES, rate)).join(" to ")} and a latency up to ${formatLatency(latencies[1])}, such as 300 Mbit/s and 40 ms.`;
@@ -153,6 +164,9 @@ function showLink({ rates, latencies, routeLinks }, chart, target, bandwidth, ge
   });
 }
 
+// whether a link has another latency than the one for which Python has computed the times
+const isMoved = link => Boolean(link) && Math.abs(link[1] - data.links.start[1]) > 1e-9 * link[1];
+
 function showTargets(targets, target, bandwidth, getAlternative, getLink) {
   const getStop = () => getAlternative()?.stop ?? targets.stops[target.value];
   const reset = make("button", { onclick() {
@@ -165,25 +179,47 @@ function showTargets(targets, target, bandwidth, getAlternative, getLink) {
     find("winner").replaceChildren(make("b", {}, who), ` ${rest}`);
     reset.disabled = +target.value === targets.start;
   });
-  if (targets.rates.length < 2) return;
+  const isSimulated = targets.rates.length > 1;
+  if (!isSimulated && !data.links) return;
   const title = make("b"), speedup = tick("as speedup", draw);
   const figure = make("figure", { id: "race" }, make("figcaption", {}, title, speedup)), chart = addChart(figure, "time_vs_bandwidth");
   chart.after(make("figcaption", {}, "Shading shows what is fastest, and the blue band the selected bandwidth. Bars, if any, are 95% confidence intervals, and a pale line is a whole run that ends just short of the target."));
-  find("figures").prepend(...document.querySelectorAll("#top div.overview > figure"));
-  // The chart shows the same lines as this figure.
-  find("static").append(...document.querySelectorAll("figure#time_vs_bandwidth"));
-  find("static").hidden = !find("static").querySelector("figure");
-  find("headline").before(figure);
+  find("figures").prepend(...document.querySelectorAll("#overview > figure:has(img)"));
+  find("conclusion").after(figure);
   follow(draw);
   addEventListener("resize", draw);  // which labels fit depends on the width
 
   function draw() {
-    const stop = getStop(), baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
+    const link = getLink(), rates = isSimulated ? targets.rates : spaceByLog(data.links.drawnRates, 6);
+    figure.hidden = !isSimulated && !link;
+    if (figure.hidden) return;
+    const stop = isMoved(link) || !isSimulated ? followLatency(target.value, link[1], rates) : getStop();
+    if (isMoved(link)) find("conclusion").replaceChildren(...stateRanges(stop, link[1]));
+    const baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
     speedup.hidden = !baseline || stop.lines.length < 2;
     const reference = !speedup.hidden && speedup.firstChild.checked ? baseline : null;
     title.textContent = `${reference ? "Speedup" : "Time"} to ${stop.goal}`;
-    plotTimes(chart, targets, stop, getLink()?.[0] ?? targets.rates[bandwidth.value], reference, describeSource(getAlternative()));
+    plotTimes(chart, { ...targets, rates }, stop, link?.[0] ?? rates[bandwidth.value], reference, describeSource(getAlternative(), link));
   }
+}
+
+function showLosses(figure, { stops, start }, bandwidth, getAlternative, getLink) {
+  const controls = make("div", { class: "controls", oninput: announce }), { rates } = data.targets;
+  const limit = addSlider("time", "Time limit", stops.map(seconds => format(SECONDS, seconds)), start, controls);
+  figure.append(controls);
+  const chart = addChart(figure, "loss_vs_bandwidth");
+  chart.after(make("figcaption", {}, "A pale line is read in the middle of a schedule. A line is flat where the longest run fits into the time."));
+  follow(() => {
+    const alternative = getAlternative(), link = getLink(), curves = alternative?.curves ?? data.curves, seconds = stops[limit.value];
+    figure.querySelector("b").textContent = `Lowest loss within ${format(SECONDS, seconds)}, by bandwidth`;
+    const view = { rates, readSeconds, seconds, alone: curves.alone[limit.value], selected: link?.[0] ?? rates[bandwidth.value] };
+    plotLosses(chart, curves, view, describeSource(alternative, link));
+
+    function readSeconds(line, rate) {
+      const method = isMoved(link) && data.links.methods.find(({ name }) => name === line.name), times = line.paid ?? line.seconds;
+      return method ? method.paid.map(readTimes(method, [rate, link[1]])) : times[0].map((_, at) => interpolate(rates.map((own, network) => [own, times[network][at]]), rate));
+    }
+  });
 }
 
 function showCurves(box, curves, target, bandwidth, getAlternative, getLink) {
@@ -297,13 +333,16 @@ const packed = atob(find("plotly").textContent), archive = new Uint8Array(packed
 document.head.append(make("script", {}, await new Response(new Blob([archive]).stream().pipeThrough(new DecompressionStream("gzip"))).text()));
 document.documentElement.classList.add("live");
 const typed = data.links && addLinkFields(data.links);
-const target = data.curves && data.targets && addSlider(`Target ${quantity}`, data.targets.stops.map(stop => stop.text), data.targets.start);
-const bandwidth = data.curves && addSlider("Bandwidth", data.curves.networks, 0);
+const target = data.curves && data.targets && addSlider("target", `Target ${quantity}`, data.targets.stops.map(stop => stop.text), data.targets.start);
+const bandwidth = data.curves && addSlider(typed ? "simulated" : "bandwidth", "Bandwidth", data.curves.networks, 0);
 const getAlternative = addAssumptions(target);
 const getLink = () => getAlternative() ? null : typed?.get();
 const map = typed && addChart(find("map"), "best_by_link");
 const selectPair = target && addPair(data.targets, target, getAlternative, typed);
 if (typed) showLink(data.links, map, target, bandwidth, getAlternative, typed, selectPair);
 if (target) showTargets(data.targets, target, bandwidth, getAlternative, getLink);
+if (target && data.limits) showLosses(find("within"), data.limits, bandwidth, getAlternative, getLink);
+else find("within")?.remove();
 if (data.curves) showCurves(find("curves"), data.curves, target, bandwidth, getAlternative, getLink);
 showStepBreakdown(find("inside"));
+followAddress(announce);
