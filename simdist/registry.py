@@ -40,31 +40,51 @@ MAIN = "__main__"
 _importing: list[str] = []
 #: Notebook definitions received from another process.
 _arrived: dict[str, Any] = {}
-#: Folders of the scripts that called ``simdist.main``.
-_script_folders: set[Path] = set()
 #: The registries whose names users mistake for another kind, with their ``usage``.
 _usages: dict[Registry[Any], str] = {}
 
 
-def register_script(path: Path) -> None:
-    """Record a running script's folder, so that modules imported from it are referred to by their file paths.
+def _find_script_siblings(names: Iterable[str] = ()) -> dict[str, Path]:
+    """Map name to file for the modules imported from the running script's folder, or a notebook's working directory.
 
-    Python finds these modules through ``sys.path[0]``, which Ray actors and a later ``simdist resume`` do not share.
+    Saved settings refer to them by file, because later commands and Ray actors do not have that folder in ``sys.path``.
+
+    Args:
+        names: the modules to consider; by default all.
     """
-    _script_folders.add(path.resolve().parent)
-
-
-def _find_script_siblings() -> dict[str, Path]:
-    """Map module name to file for the modules imported from the folder of a script that called ``simdist.main``."""
+    script = find_main_file()
+    if script and getattr(sys.modules[MAIN], "__spec__", None):  # `python -m` does not search the script's folder
+        return {}
+    try:
+        folder = script.parent if script else Path.cwd()
+    except OSError:  # the working directory was deleted
+        return {}
+    prefix = str(folder)
     found = {}
-    for folder in _script_folders:
-        local = {entry.stem for entry in folder.iterdir()} - {"simdist", MAIN}
-        for name, module in sys.modules.copy().items():
-            if name.partition(".")[0] in local and (file := getattr(module, "__file__", None)):
-                stem = folder.joinpath(*name.split("."))
-                if Path(file) in (stem.with_suffix(".py"), stem / "__init__.py"):
-                    found[name] = Path(resolve_absolute_path(file))
+    modules = sys.modules.copy()  # a tracker may import in another thread
+    for name in names or modules:
+        file = str(vars(module).get("__file__") if type(module := modules.get(name)) is ModuleType else None)
+        is_candidate = file.startswith(prefix) and name.partition(".")[0] not in ("simdist", MAIN)
+        if is_candidate and Path(file) in _list_module_files(folder, name):
+            found[name] = Path(resolve_absolute_path(file))
     return found
+
+
+def _list_module_files(folder: Path, name: str) -> tuple[Path, Path]:
+    """Return the files below ``folder`` that could define the module ``name``."""
+    *packages, last = name.split(".")
+    return folder.joinpath(*packages, last, "__init__.py"), folder.joinpath(*packages, f"{last}.py")
+
+
+def _import_module(name: str) -> ModuleType:
+    """Import a module by name. As with ``python -m``, it may be in the working directory, which is searched last."""
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        files = [file for file in _list_module_files(Path.cwd(), name) if file.is_file()]
+        if error.name != name.partition(".")[0] or not files:
+            raise
+    return load_file(files[0])
 
 
 def load_file(path: Path) -> ModuleType:
@@ -265,7 +285,7 @@ class Registry(Generic[T]):
             check_import_allowed(source, path)
         try:
             with guard_import():
-                module = load_file(Path(source)) if source.endswith(".py") else importlib.import_module(source)
+                module = load_file(Path(source)) if source.endswith(".py") else _import_module(source)
         except ImportError as error:
             extra = EXTRAS.get(source.partition(".")[0])
             remedy = f"; install it with: {format_install_command(extra)}" if extra else _torch_install_hint(error)
@@ -337,7 +357,7 @@ def _get_notebook_definition(kind: str, name: str) -> Any:
 def get_import_path(obj: Any) -> str:
     """Return the ``module:Name`` or ``file.py:Name`` string by which saved settings refer to a class or function."""
     module, name = obj.__module__, obj.__qualname__
-    file = find_main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
+    file = find_main_file() if module == MAIN and name not in _arrived else _find_script_siblings([module]).get(module)
     if module.startswith(USER_MODULE_PREFIX):
         file = Path(str(sys.modules[module].__file__))
     return f"{file or module}:{name}"

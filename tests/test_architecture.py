@@ -48,7 +48,8 @@ COMPAT_BOUNDARIES = {
     "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
     "communication/algorithms/nccl communication/algorithms/double_binary_tree timing/compute/settings",
     "folders": "results/io/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
-    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty results/compare/unsent_averages",
+    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty results/compare/unsent_averages "
+    "runs/sweep/naming runs/user_code",
     "checkpoints": "results/io/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
     "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
 }

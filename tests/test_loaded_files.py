@@ -2,13 +2,14 @@
 
 import gc
 import sys
+from types import SimpleNamespace
 
 from simdist import registry
 
 
 def test_user_files_are_listed_while_another_thread_imports(tmp_path, monkeypatch):
     """Before Python 3.12, any allocation can start a collection, during which a tracker's thread may run."""
-    monkeypatch.setattr(registry, "_script_folders", [tmp_path])
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(tmp_path / "script.py")))
     expected = registry.find_loaded_files()
     added = []
 

@@ -16,7 +16,7 @@ from simdist.commands.output import report_error, set_debug
 from simdist.errors import InputError, suggest, trap_exit
 from simdist.machine.limits import count_cores
 from simdist.named_config import to_plain_data
-from simdist.registry import register_script, reject_during_import
+from simdist.registry import reject_during_import
 from simdist.scenario import KINDS
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.loading import find_file_functions, parse_over, parse_set
@@ -68,7 +68,6 @@ def main(
         raise InputError("simdist.main() must be called from a script file; in a notebook, use simdist.run()")
 
     def dispatch() -> None:
-        register_script(file)
         words = list(sys.argv[1:] if args is None else args)
         global_options = [word for word in words if word in ("--debug", "--version")]
         words = [word for word in words if word not in global_options]

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from simdist.compat.checkpoint_manifests import MIGRATION_FILE, OLD_FORMATS, read_original_scenario
 from simdist.compat.exact_chunks import pin_exact_chunks, unpin_exact_chunks
 from simdist.compat.former_timing import find_former_timing
+from simdist.compat.import_paths import adopt_import_paths
 from simdist.compat.padded_runs import adopt_padding
 from simdist.compat.record_runs import LABELS_NOTE, adopt_weighting, keeps_equal_weights, matches_old_records_hash
 from simdist.compat.scenario_comparison import _adopt, add_recent_keys, adopt_software, align_scenario
@@ -92,7 +93,7 @@ def matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> 
 def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
     """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
     run = checkpoint.folder.parent.parent
-    saved = pin_exact_chunks(run, pin_model(upgrade_stored_scenario(checkpoint.scenario)))
+    saved = pin_exact_chunks(run, pin_model(upgrade_stored_scenario(adopt_import_paths(checkpoint.scenario, current))))
     if checkpoint.format not in OLD_FORMATS:
         upgraded = adopt_software(add_recent_keys(saved), current)
         return adopt_padding(run, adopt_weighting(run, upgraded, current), current)

@@ -12,6 +12,7 @@ from typing import Any
 
 from simdist.compat.compute_settings import normalize_software, upgrade_compute
 from simdist.compat.exact_chunks import inherit_exact_chunks
+from simdist.compat.import_paths import adopt_import_paths
 from simdist.compat.scenarios import infer_release, pin_bucket_order, translate_keys, upgrade_stored_scenario
 
 _TEXT = {"format": "auto", "parts": "auto", "field": "text", "repeat": False}
@@ -154,7 +155,7 @@ def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], default
     Args:
         defaults: also match a former default with the current one, since both result from the same command.
     """
-    aligned = upgrade_scenario(saved)
+    aligned = upgrade_scenario(adopt_import_paths(saved, *others))
     _adopt(aligned, saved, others, defaults=defaults)
     return adopt_software(aligned, others[0]) if others else aligned
 

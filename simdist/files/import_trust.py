@@ -253,7 +253,8 @@ def _is_installed(where: str) -> bool:
 def _find_module_files(where: str) -> list[Path]:
     """Return the files that importing a module could execute, without importing anything.
 
-    Installed packages are excluded because they cannot have come with a scenario.
+    Installed packages are excluded because they cannot have come with a scenario. The registry also searches the
+    working directory.
     """
     if where.endswith(".py"):
         return [Path(where)]
@@ -262,7 +263,7 @@ def _find_module_files(where: str) -> list[Path]:
         return []
     installed = _install_dirs()
     files: list[Path] = []
-    for entry in {Path(entry).resolve() for entry in sys.path}:
+    for entry in {Path(entry).resolve() for entry in (*sys.path, ".")}:
         if not any(entry.is_relative_to(folder) for folder in installed):
             for count in range(1, len(parts) + 1):
                 base = entry.joinpath(*parts[:count])

@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from simdist import __version__
+from simdist.compat.import_paths import add_file_keys
 from simdist.errors import join_first
 from simdist.registry import MAIN, find_loaded_files, find_main_file
 from simdist.runs.code_hash import Reference, find_references, hash_user_code
@@ -116,15 +117,17 @@ def compare_user_code(environment: Mapping[str, Any], scenario: Mapping[str, Any
     changes = CodeChanges()
     stored = environment.get("dependencies", {})
     same_versions = stored.get("versions") == _describe_versions()
+    stored_hashes = add_file_keys(stored.get("hashes", {}))
+    stored_sources = add_file_keys(environment.get("own_code", {}))
     sources = hash_user_code(scenario)
     current = pin_user_code(scenario)
     unrecorded = []
     for reference in find_references(scenario):
         key = reference.key
-        before = stored.get("hashes", {}).get(key)
+        before = stored_hashes.get(key)
         now = current.get(reference)
         in_notebook = reference.source == MAIN
-        edited = key in sources and environment.get("own_code", {}).get(key, sources[key]) != sources[key]
+        edited = key in sources and stored_sources.get(key, sources[key]) != sources[key]
         if edited and not (in_notebook and before and same_versions):
             changes.certain[key] = []
         elif before and now:

@@ -108,7 +108,6 @@ def _expand_scenario_command(words: list[str]) -> list[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", words)
         patch.syspath_prepend(Path(words[0]).resolve().parent)
-        patch.setattr(script_entry, "register_script", lambda file: None)
         patch.setattr(script_entry, "run_and_exit", lambda dispatch: dispatch())
         patch.setattr(script_entry, "app", lambda arguments, **_: expanded.extend(arguments))
         runpy.run_path(words[0], run_name="__main__")
@@ -155,7 +154,6 @@ def _validate_script_command(words: list[str]) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(argparse.ArgumentParser, "parse_args", parse_only)
-        patch.setattr(script_entry, "register_script", lambda file: None)
         patch.setattr(script_entry, "run_and_exit", mock.Mock(side_effect=Parsed))
         named = words[:1] == ["-m"]
         patch.setattr(sys, "argv", words[1:] if named else words)

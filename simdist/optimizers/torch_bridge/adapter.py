@@ -372,7 +372,8 @@ def _path(torch_class: type[Optimizer]) -> str:
     """Return the shortest import path of a class, or ``file.py:Name`` for a class from a user's file."""
     short = short_import_path(torch_class)
     package, _, name = short.partition(":")
-    return short if getattr(sys.modules.get(package), name, None) is torch_class else get_import_path(torch_class)
+    path = get_import_path(torch_class)
+    return short if ".py:" not in path and getattr(sys.modules.get(package), name, None) is torch_class else path
 
 
 def _no_decay(value: float) -> float:

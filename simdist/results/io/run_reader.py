@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow
 
 from simdist.compat.exact_chunks import pin_exact_chunks
+from simdist.compat.import_paths import adopt_import_paths
 from simdist.compat.scenario_comparison import align_conditions, align_scenario, predates_software, upgrade_scenario
 from simdist.compat.scenarios import infer_release, pin_bucket_order, upgrade_stored_scenario
 from simdist.errors import InputError
@@ -378,7 +379,9 @@ def label_found_runs(runs: Sequence[Run]) -> list[Run]:
 def align_runs(runs: Sequence[Run]) -> list[Run]:
     """Remove differences between the runs' settings that arise only because different simdist versions saved them."""
     current = [run.scenario for run in runs if infer_release(run.saved) is None]
-    aligned = list(runs)
+    saved = [run.scenario for run in runs]
+    adopted = zip(runs, adopt_import_paths(saved, saved), strict=True)
+    aligned = [run if scenario == run.scenario else replace(run, scenario=scenario) for run, scenario in adopted]
     for at, run in enumerate(runs):
         if current and infer_release(run.saved) is not None:
             scenario = pin_exact_chunks(run.path, align_scenario(run.saved, *current))

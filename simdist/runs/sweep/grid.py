@@ -11,7 +11,7 @@ from typing import Any, Generic
 
 from simdist.errors import InputError
 from simdist.machine.limits import SWEEP_POINT_LIMIT
-from simdist.runs.sweep.naming import LABEL, folder_name, former_folder_name
+from simdist.runs.sweep.naming import LABEL, folder_name, list_former_folder_names
 from simdist.scenario.overrides import S, override
 
 
@@ -60,9 +60,6 @@ def expand_grid(
 
 
 def use_existing_folder_names(points: Sequence[GridPoint[S]], out: Path) -> list[GridPoint[S]]:
-    """Give sweep points the longer folder names that simdist 0.1 used, if such folders already exist in ``out``."""
-    former = [former_folder_name(point.changes) for point in points]
-    return [
-        replace(point, name=name) if (out / name).is_dir() else point
-        for point, name in zip(points, former, strict=True)
-    ]
+    """Give sweep points the folder names that earlier releases used, if such folders already exist in ``out``."""
+    existing = ([name for name in list_former_folder_names(one.changes) if (out / name).is_dir()] for one in points)
+    return [replace(point, name=names[0]) if names else point for point, names in zip(points, existing, strict=True)]

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from simdist.compat.import_paths import adopt_import_paths
 from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
@@ -43,7 +44,7 @@ def write_sweep_file(
     copies = []
     given = parse_stored_yaml(text)
     try:
-        stored = read_yaml(file, SavedSweep)
+        stored = adopt_import_paths(read_yaml(file, SavedSweep), given)
     except InputError:  # a new folder, or a damaged file that has nothing to keep
         stored = given
     # Messages give only the folder's name, because `out` may be the temporary copy of a URL.
