@@ -15,14 +15,16 @@ from simdist.planner.candidates import BASELINE, build_own_candidate, select_pre
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
+from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_slow_link
 from simdist.planner.setup_text import describe_devices, describe_exchange, describe_network, summarize_cluster
-from simdist.planner.site_selection import plan_best_site
-from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
+from simdist.planner.site_selection import plan_method_alone
+from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
+from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
@@ -70,7 +72,8 @@ def compare_plans(
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
         tokens: the baseline's training tokens.
         aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
-        keep_forms: keep the way in which each optimizer distributes its matrices, because it was set for this cluster.
+        keep_forms: whether the methods were set up for this cluster. Otherwise the plan chooses how each optimizer
+            distributes its matrices, and shards that span sites keep their sharding.
         studied: the run from which each method's multiplier comes, by label.
 
     Raises:
@@ -80,7 +83,14 @@ def compare_plans(
         raise InputError(f"tokens: got {tokens!r}; expected a positive number, such as 20e9")
     base = vary_scenario(override(cluster, select_precision(cluster, given)), BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
-    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
+    free_search = LayoutSearch(base, given, simulators)
+    pinned_search = LayoutSearch(base, {*given, *SHARDING_KEYS}, simulators)
+
+    def search(scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
+        is_pinned = not keep_forms and "shards" in measure_spans(scenario)
+        return (pinned_search if is_pinned else free_search).plan_shared(scenario)
+
+    planner = EqualPlanner(search, simulators, given)
     baseline, _ = planner(base)  # as in a ranking, AdamW's connections are those that all methods get
     bandwidth, _ = find_slow_link(base)
     has_slow_links = bool(plan(base, simulators).bottleneck_bytes_per_step) or base.network.has_own_links
@@ -123,10 +133,8 @@ def compare_plans(
             name = f"{label}, one site alone"
             if label in aliases or not has_slow_links:
                 continue
-            uncompressed = {"compression.replicas": None} if scenario.compression.replicas else {}
-            if site := plan_best_site(override(scenario, uncompressed), simulators, planner):
-                chosen = {**candidate.settings, **uncompressed, **site.settings, **site.fit.settings}
-                add_choice(name, label, site.plan, chosen, True)
+            if site := plan_method_alone(scenario, simulators, planner):
+                add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
         except InputError as error:
             left_out[name] = str(error)
 
@@ -148,9 +156,10 @@ def compare_plans(
             notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
+    meshes = dict.fromkeys(str(plans[label].scenario.mesh.shape) for label in methods if label in plans)
     setup = {
         "Model": f"{base.name}, {sizes}",
-        "GPUs": f"{base.mesh.shape}, {describe_devices(base, ' at')}",
+        "GPUs": f"{' or '.join(meshes) or base.mesh.shape}, {describe_devices(base, ' at')}",
         "Network": describe_network(base),
         "Default exchange": describe_exchange(base),
         "Default encoding": f"{base.codecs['grads']} gradients and {base.codecs['factors']} factors",
@@ -222,7 +231,11 @@ def _carry_over(
     )
     replicas = scenario.mesh.replicas
     in_plan = measure(planned.sent, planned.parameters, replicas, scenario.workers, planned.global_batch, tokens)
-    return CarriedOver(in_study, in_plan, exact)
+    layouts = (
+        Layout(run.scenario.get("mesh", {}), read_spans(run.scenario) or {}),
+        Layout(scenario.mesh.model_dump(), measure_spans(scenario)),
+    )
+    return CarriedOver(in_study, in_plan, exact, *layouts)
 
 
 def reset_form(scenario: Scenario) -> dict[str, str]:

@@ -103,6 +103,13 @@ def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Plan
     return min(found, key=lambda alone: rank_fit(alone.fit))
 
 
+def plan_method_alone(scenario: Scenario, simulators: SimulatorCache, planner: Planner) -> SitePlan | None:
+    """Like :func:`plan_best_site`, without the compression between replicas, as a report's one site alone."""
+    uncompressed = {"compression.replicas": None} if scenario.compression.replicas else {}
+    site = plan_best_site(change_plan(scenario, uncompressed), simulators, planner)
+    return site and site._replace(settings={**uncompressed, **site.settings})
+
+
 def _plan_site(scenario: Scenario, index: int, selection: dict[str, Any], planner: Planner) -> SitePlan:
     """Plan one site, accumulating toward the cluster's global batch unless memory makes a smaller one faster."""
     settings = keep_global_batch(scenario, selection)

@@ -13,13 +13,14 @@ from typing import Any
 
 from simdist.errors import InputError, suggest
 from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
-from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
+from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plans
+from simdist.planner.site_spans import carry_layout, read_spans
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import NATIVE_CODECS, select_method_settings
@@ -113,7 +114,9 @@ def compare_at_size(
     runs = rung.first_runs
     batches = {label: batch or 1.0 for label, (batch, _) in count_batches(runs).items()}
     smallest = min(batches.values())
-    methods = {label: carry_settings(run.scenario, cluster, batches[label] / smallest) for label, run in runs.items()}
+    methods = {
+        label: carry_settings(run.scenario, cluster, batches[label] / smallest, given) for label, run in runs.items()
+    }
     _keep_compared_dtypes(methods, runs)
     own = {"model": cluster.to_dict()["workload"], **given}
     guard = nullcontext if trusted else partial(_require_trust, own)
@@ -125,15 +128,21 @@ def compare_at_size(
         comparison = compare_plans(cluster, methods, multipliers, given, tokens, studied=_list_studied(rung))
         comparison = add_larger_batch(comparison, cluster, methods, given)
     differing = _list_differing(*(select_method_settings(run.scenario) for run in runs.values()))
-    others = [key for key in differing if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)]
+    carried = (*METHOD_KEYS, *_ACCOUNTED_KEYS, *(key for changes in methods.values() for key in changes))
+    others = [key for key in differing if not is_declared([key], carried)]
     notes = [f"The study's methods differ in {join_words(others, limit=4)}, which their plans do not."] * bool(others)
     for label, run in runs.items():
-        planned = methods[label]["accumulate"] / carry_settings(run.scenario, cluster, 1)["accumulate"]
+        planned = methods[label]["accumulate"] / carry_settings(run.scenario, cluster, 1, given)["accumulate"]
         if not math.isclose(planned, batches[label] / smallest):
             notes.append(
                 f"{quote_label(label)} was trained at {batches[label] / smallest:.3g}× the smallest global batch, but "
                 f"is planned at {planned:.3g}×, in whole micro-batches. A larger --set accumulate=N comes closer."
             )
+    if unknown := [label for label, run in runs.items() if read_spans(run.scenario) is None]:
+        notes.append(
+            f"The network of {join_labels(unknown, limit=3)} needs code or a file that reports do not load, so only "
+            "the outermost axis of the mesh is planned across the sites."
+        )
     return _add_study(comparison, study, {label: label for label in runs}, cluster, notes)
 
 
@@ -170,13 +179,15 @@ def _require_trust(asked: Mapping[str, Any]) -> Iterator[None]:
         )
 
 
-def carry_settings(scenario: Mapping[str, Any], cluster: Scenario, batch_factor: float) -> dict[str, Any]:
-    """Return the overrides that give ``cluster`` a scenario's method, at ``batch_factor`` times its global batch."""
+def carry_settings(
+    scenario: Mapping[str, Any], cluster: Scenario, batch_factor: float, given: Collection[str] = ()
+) -> dict[str, Any]:
+    """Return the overrides that give ``cluster`` a scenario's method and layout, at a multiple of its batch."""
     settings = {key: scenario[key] for key in METHOD_KEYS if scenario.get(key) is not None}
     settings |= {f"wire.{kind}": codec for kind, codec in settings.pop("wire", {}).items() if codec is not None}
-    mesh = scenario.get("mesh", {})
-    if mesh.get("stages", 1) > 1 and mesh.get("replicas", 1) == 1:  # otherwise, the replicas are the sites
-        settings |= describe_pipeline(cluster)
+    if settings.get("wire.params") not in (None, *NATIVE_CODECS.values()) and cluster.computes_in != cluster.dtype:
+        settings["precision.param_dtype"] = cluster.computes_in  # which the cluster's own wire.params may have implied
+    settings |= carry_layout(scenario, cluster, given)
     return settings | {"accumulate": round(batch_factor * settings.get("accumulate", cluster.accumulate))}
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from simdist.program.mesh_shape import AXES
+from simdist.results.compare.labels import join_words
 
 #: A compression ratio may grow by this factor. A plan's bf16 doubles it, and smaller embeddings and scales add to that.
 RATIO_TOLERANCE = 3.0
@@ -28,18 +30,46 @@ class TrainingScale(NamedTuple):
     compression: float | None
 
 
+class Layout(NamedTuple):
+    """A mesh's settings, and the number of sites that each axis spans, if that is more than one."""
+
+    mesh: Mapping[str, Any] = {}
+    spans: Mapping[str, int] = {}
+
+
 class CarriedOver(NamedTuple):
-    """A method's study and plan. ``is_exact`` is whether its losses are independent of the number of replicas."""
+    """A method's study and plan. ``is_exact`` is whether its losses are independent of the mesh."""
 
     study: TrainingScale
     plan: TrainingScale
     is_exact: bool
+    study_layout: Layout = Layout()
+    plan_layout: Layout = Layout()
+
+    def describe_layout(self) -> str:
+        """Return what crosses the slow links, unless only replicas do in both the study and the plan."""
+        studied = join_words([*self.study_layout.spans])
+        planned = join_words([*self.plan_layout.spans])
+        if {studied, planned} <= {"", "replicas"} or not (studied and planned):
+            return ""
+        if studied == planned:
+            return f"the {planned} cross the slow link between sites, as in the study"
+        sites = math.prod(self.study_layout.spans.values())
+        return (
+            f"the {planned} cross the slow link between sites, but in the study the {studied} did. That layout needs "
+            f"--sites {sites}, no --set of the mesh's sizes, and enough memory"
+        )
 
     def describe_changes(self) -> list[str]:
         """Return a phrase for each change after which the measured multiplier may be too low."""
-        changes = []
-        if self.study.replicas != self.plan.replicas and not self.is_exact:
-            changes.append(f"mesh.replicas is {self.plan.replicas}, but was {self.study.replicas}")
+        sizes = {"replicas": (self.study.replicas, self.plan.replicas)}
+        for axis in self.study_layout.spans.keys() & self.plan_layout.spans.keys() - {"replicas"}:
+            sizes[axis] = self.study_layout.mesh[axis], self.plan_layout.mesh[axis]
+        changes = [
+            f"mesh.{axis} is {now}, but was {before}"
+            for axis, (before, now) in sorted(sizes.items())
+            if now != before and not self.is_exact
+        ]
         measured = self.study.compression
         planned = self.plan.compression
         # A ratio below 1 is that of a dtype that is wider than 16 bits.

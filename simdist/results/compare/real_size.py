@@ -87,6 +87,7 @@ class RealSizeComparison:
         caption: the sites, GPUs and latency in a few words.
         larger_batch: the same comparison at a larger global batch, with the same tokens and multipliers.
         assumed_traffic: method -> its parts whose bytes depend on values. Its plan may be too fast or too slow.
+        omissions: sentences on the methods that are not ranked across sites, or whose multipliers may be too high.
     """
 
     choices: Mapping[str, Choice]
@@ -107,6 +108,7 @@ class RealSizeComparison:
     caption: str = ""
     larger_batch: RealSizeComparison | None = None
     assumed_traffic: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    omissions: Sequence[str] = ()
 
     @cached_property
     def changed_methods(self) -> dict[str, str]:
@@ -245,8 +247,10 @@ class RealSizeComparison:
 
     @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede the verdict: unequal conditions, changed methods, and trends that leave a band."""
+        """The sentences that precede the verdict: unequal conditions, layouts, changed methods, and trends."""
         notes = [difference.describe("--set") for difference in self.differences]
+        layouts = {method: text for method, one in self.carried_over.items() if (text := one.describe_layout())}
+        notes += [f"For {join_labels(methods, limit=4)}, {text}." for text, methods in group_by_reason(layouts).items()]
         for change, methods in group_by_reason(self.changed_methods).items():
             notes.append(f"The plan is not what was measured, so {join_labels(methods)} cannot be a winner: {change}.")
         for method, trend in self.trends.items():
