@@ -216,7 +216,8 @@ def check_and_format_study(study: StudySettings) -> str:
             lines += [f"#     {note}" for note in list_budget_notes([method.scenario], study.budgets)]
     networks = [f"{key}={','.join(map(value_label, values))}" for key, values in study.networks.items()]
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")
-    lines.append(f"#   target: {'chosen by the report' if study.target is None else f'loss {study.target:g}'}")
+    target = f"loss {study.target:g}" if isinstance(study.target, float) else study.target
+    lines.append(f"#   target: {target or 'chosen by the report'}")
     for rung in expand_rungs(study) if study.rungs else ():
         check_study(rung.study)
         lines += [f"#   rung {note}" for note in rung.notes]

@@ -17,7 +17,6 @@ from simdist.commands.plan_conditions import describe_conditions, describe_margi
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
 from simdist.commands.plan_quick_answer import QuickAnswer
 from simdist.commands.plan_summary import (
-    CONVERGENCE_NOTE,
     describe_batch_split,
     describe_bottleneck,
     describe_factor_padding,
@@ -58,6 +57,7 @@ from simdist.planner.retiming import find_one_way_latency, find_slow_link, find_
 from simdist.planner.site_selection import has_unequal_sites
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.conditions import summarize_differences
+from simdist.results.compare.labels import quote_label
 from simdist.results.compare.margins import export_margin
 from simdist.results.compare.real_size import DEFAULT_TOKENS
 from simdist.results.io.atomic import write_text_atomically
@@ -68,10 +68,14 @@ from simdist.results.summary_tables.base import format_short
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
+from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.real_size import read_multipliers, weigh_ranking
 from simdist.units import format_count, format_rate, format_size, format_time
 
 _MIN_USEFUL_UTILIZATION = 0.02
+EQUAL_TOKENS_NOTE = (
+    "This ranking assumes that all methods need equal tokens. A study measures them, and may rank otherwise."
+)
 
 
 @disable_full_gc(PLAN_THRESHOLD)
@@ -86,6 +90,7 @@ def compare_command(
     given: Collection[str] = (),
     quick: QuickAnswer | None = None,
     multipliers: Sequence[str] = (),
+    report_options: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure and page, and return it as plain data.
 
@@ -99,6 +104,7 @@ def compare_command(
         given: the dotted keys that the user has set.
         quick: the answer from an earlier ranking, which this one replaces in the cache.
         multipliers: the values of ``--multiplier``.
+        report_options: the arguments with which ``simdist report`` plans the same model and cluster.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -143,11 +149,10 @@ def compare_command(
         result |= export_margin(margin)
         figure = _save_ranking(ranking, result, folder)
         page = folder / "ranking.html"
-        headline = [*_describe_winner(ranking, tokens, site_names), *describe_conditions(ranking, tokens), *baseline]
+        headline = [*_describe_fastest(ranking, tokens, site_names), *describe_conditions(ranking, tokens), *baseline]
         rows = [(_name_row(one, ranking), one, wait()) for one, wait in zip(fitting, waits, strict=True)]
         write_ranking_page(ranking, rows, page, tokens, headline, notes)
-        if study is not None:
-            _write_study(ranking, study)
+        study_notes = [] if study is None else _write_study(ranking, study, report_options)
         if ranking.real_size is not None:
             # Importing Matplotlib earlier would delay the headline.
             from simdist.results.reporting.real_size_report import write_real_size_report
@@ -166,11 +171,10 @@ def compare_command(
         print_notes(ranking.real_size.notes)
         print(f"Report with multipliers: {result['report']}")
     elif study is not None:
-        print(f"{CONVERGENCE_NOTE} To measure that on a small model: simdist study {study} --quick")
-    elif scenario.mesh.replicas > 1 and ranking.baseline.bottleneck_bytes_per_step and not scenario.network.trace:
-        print(f"{CONVERGENCE_NOTE} Add --study study.yaml to write a small study that measures it.")
-    else:
-        print(CONVERGENCE_NOTE)
+        print(f"To measure the tokens that each method needs on a small model: simdist study {study} --quick")
+        print(*(f"  {note}\n" for note in study_notes), sep="", end="")
+    elif ranking.baseline.bottleneck_bytes_per_step and scenario.mesh.replicas > 1 and not scenario.network.trace:
+        print("Add --study study.yaml to write a small study that measures the tokens that each method needs.")
     print(f"Figure: {figure}\nPage: {page}")
     return {**result, "figure": str(figure), "page": str(page), "study": study and str(study)}
 
@@ -182,14 +186,18 @@ def _report_progress(quick: QuickAnswer | None, label: str, plan: RunEstimate) -
 
 
 def _print_headline(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> None:
-    print(*_describe_winner(ranking, tokens, names), *describe_conditions(ranking, tokens), sep="\n", flush=True)
+    lines = [*_describe_fastest(ranking, tokens, names), *describe_conditions(ranking, tokens)]
+    print(EQUAL_TOKENS_NOTE, *lines, sep="\n", flush=True)
 
 
 def _list_details(ranking: Ranking, crossover: Crossover | None) -> list[str]:
     """Return the lines below the table."""
     lines = [*_describe_layouts(ranking), *_describe_traffic(ranking)]
     if _has_break_even(ranking):
-        lines.append("break-even: a method beats one site at its batch if it needs under this many times the tokens.")
+        lines.append("break-even: a method beats AdamW on one site if it needs fewer than this many times its tokens.")
+    if _has_one_site(ranking):
+        lines.append("on one site: the method's step there at the same batch, without compression between replicas.")
+    lines += _describe_targets(ranking)
     lines += [*_describe_crossover(ranking, crossover), *_list_published_losses(ranking), *_list_notes(ranking)]
     return [*lines, *list_measurement_advice([ranking.scenario])]
 
@@ -220,7 +228,7 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
     scale = slowest / rate
     across = [one for one in ranking.methods if one is not ranking.one_site and not one.candidate.is_large_batch]
     fitting = [method for method in across if method.plan.memory.fits()]
-    shown = fitting or across
+    shown = [one for at, one in enumerate(fitting or across) if at == 0 or not one.candidate.is_other_rank]
     least = min(map(_measure_pass_days, shown))
 
     def normalize(method: RankedMethod) -> dict[float, float]:
@@ -243,15 +251,36 @@ def _measure_pass_days(method: RankedMethod) -> float:
     return method.plan.utilisation * method.plan.count_days(1)
 
 
-def _write_study(ranking: Ranking, path: Path) -> None:
-    from simdist.studies.scaled_study import format_scaled_study
+def _write_study(ranking: Ranking, path: Path, report_options: Sequence[str]) -> list[str]:
+    """Write the scaled study, and return the sentences on how it differs from the plan."""
+    from simdist.planner.scaled_study import build_scaled_study, format_scaled_study
+    from simdist.studies.settings import StudySettings
 
-    text = format_scaled_study(ranking)
+    study = build_scaled_study(ranking, report_options)
+    validate_settings(StudySettings, study, "the study")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_text_atomically(path, text)
+        write_text_atomically(path, format_scaled_study(study))
     except OSError as error:
         raise InputError(f"--study: got {str(path)!r} ({error.strerror}); expected a writable path") from None
+    return [*study["scaled_from"]["notes"]]
+
+
+def _describe_fastest(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> list[str]:
+    """Return the lines on the fastest row, after those on a method that is faster still on one site."""
+    first, *others = _describe_winner(ranking, tokens, names)
+    method = ranking.faster_alone
+    if method is None or method.alone is None:
+        return [first, *others]
+    if ranking.subset and ranking.subset.plan.count_days(1) < method.alone.plan.count_days(1):
+        return [first, *others]
+    return [
+        f"Fastest: {quote_label(method.candidate.label)} on one site alone.",
+        f"  {describe_time(method.alone.plan, tokens)}.",
+        f"  {format_options({**method.candidate.settings, **method.alone.settings, **method.alone.fit.settings})}",
+        f"Among the rows of the table: {first}",
+        *others,
+    ]
 
 
 def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> list[str]:
@@ -385,14 +414,18 @@ def _has_break_even(ranking: Ranking) -> bool:
     return ranking.methods[0].break_even_token_factor is not None
 
 
+def _has_one_site(ranking: Ranking) -> bool:
+    return any(method.alone for method in ranking.methods)
+
+
 def _build_table(ranking: Ranking, tokens: float | None) -> Table:
     optional = ["days"] * (tokens is not None) + ["break-\neven"] * _has_break_even(ranking)
-    numbers = ("step", *optional, "util.", "slow link\nper step", "memory")
+    numbers = ("step", *["on one\nsite"] * _has_one_site(ranking), *optional, "util.", "slow link\nper step", "memory")
     table = Table(
         Column("method", min_width=12),
         *(Column(title, justify="right", no_wrap=True) for title in numbers),
         "limited by",
-        Column(f"for {ranking.utilization:.0%} util.", overflow="fold"),
+        Column(f"{ranking.utilization:.0%} util.\nneeds", overflow="fold"),
         box=None,
         pad_edge=False,
         collapse_padding=True,
@@ -405,6 +438,7 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
         table.add_row(
             _name_row(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
+            *[_format_one_site(method)] * _has_one_site(ranking),
             *([] if tokens is None else [format_short(plan.count_days(tokens))]),
             *([] if factor is None else [f"{factor:.2f}x" if factor >= 0.01 else "<0.01x"]),
             f"{plan.utilisation:.1%}",
@@ -414,6 +448,14 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
             _describe_target(method),
         )
     return table
+
+
+def _format_one_site(method: RankedMethod) -> str:
+    """Return the time that one site takes for the row's global batch, which its own step may not reach."""
+    if method.alone is None:
+        return "-"
+    seconds = method.alone.plan.step_seconds * method.plan.global_batch / method.alone.plan.global_batch
+    return format_time(float(f"{seconds:.3g}"))
 
 
 def _name_row(method: RankedMethod, ranking: Ranking) -> str:
@@ -427,9 +469,17 @@ def _name_row(method: RankedMethod, ranking: Ranking) -> str:
 def _describe_target(method: RankedMethod) -> str:
     if (target := method.target) is None:
         return "-"
-    if target.value is None:
-        return f"max. {target.utilization:.0%}"
-    return _format_setting(target.key, target.value)
+    return "out of reach" if target.value is None else _format_setting(target.key, target.value)
+
+
+def _describe_targets(ranking: Ranking) -> list[str]:
+    """Return the line that explains the last column, with the highest utilization of the methods that fall short."""
+    targets = {method.candidate.label: method.target for method in _list_fitting(ranking) if method.target}
+    short = [f"{label} {target.utilization:.0%}" for label, target in targets.items() if target.value is None]
+    text = f"{ranking.utilization:.0%} util. needs: the mildest interval, rank or accumulation with that utilization."
+    if short:
+        text += f" The most that any value gives: {'; '.join(short)}."
+    return [text] if targets else []
 
 
 def _format_setting(key: str, value: float) -> str:

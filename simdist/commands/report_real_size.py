@@ -68,7 +68,8 @@ def real_size_command(
         show_tables(tables)
     else:
         print_comparison(comparison)
-    print_notes([*(comparison.condition_notes if latex or chosen else ()), *comparison.notes])
+    unsaid = [*comparison.condition_notes, *comparison.omissions] if latex or chosen else []
+    print_notes([*unsaid, *comparison.notes])
     if not latex and chosen is None:
         print(f"Figure: {figure}\nReport: {shown(page)}")
     return {**comparison.to_dict(), "figure": figure, "report": shown(page)}

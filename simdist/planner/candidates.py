@@ -27,10 +27,12 @@ class Candidate:
             of steps or micro-batches between synchronizations.
         min_interval: the smallest interval, below which a transfer would overlap with the next.
         across_replicas: whether the method applies only to a mesh with several replicas.
-        study: further overrides for the small model of a convergence study; None to leave the method out of it.
+        study: the learning rates and momenta for the small model of a convergence study; None to leave the method out.
         exact: whether the method makes the baseline's updates if it has the same global batch.
         unsharded: further overrides that apply if the replicas have no shards, and if they make the step faster.
         is_large_batch: whether its global batch is larger than the given one, so that it does not compete.
+        other_ranks: further values of ``optimizer.rank_fraction``, each of which gets a row.
+        is_other_rank: whether it is such a row.
     """
 
     label: str
@@ -43,6 +45,8 @@ class Candidate:
     exact: bool = False
     unsharded: Mapping[str, Any] = field(default_factory=dict)
     is_large_batch: bool = False
+    other_ranks: tuple[float, ...] = ()
+    is_other_rank: bool = False
 
 
 _RANKS = tuple(2**power for power in range(8))
@@ -53,11 +57,14 @@ _MUON = {"optimizer": {"name": "muon", "lr": 0.02}}
 _REPEATED = {"optimizer.form": "gather"}
 # The README of microsoft/dion reports that rank 1/4 nearly matches full rank at 3B parameters. It only expects lower
 # ranks to work, from 10B.
-_ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4}}
-# Starting points of the learning rate search, near the values that scenarios/low_communication_study.py tunes.
-_MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
-_MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
-_ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
+_ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4, "form": "momentum"}}
+_OTHER_RANKS = (1 / 8, 1 / 16)
+#: AdamW's learning rate in a scaled study. Like the values below, it was the best of a few at 600 steps on one seed.
+STUDY_RATE = 0.004
+_MUON_STUDY = {"optimizer.lr": 0.01, "optimizer.auxiliary.lr": 0.01}
+_ORTH_DION_STUDY = {"optimizer.lr": 0.04, "optimizer.auxiliary.lr": 0.01}
+# The published outer momentum of 0.9 averages over ten rounds, which is most of such a study.
+_OUTER_STUDY = {"schedule.outer.lr": 0.8, "schedule.outer.momentum": 0.4}
 # The best recipes of Orth-Dion and of Muon in docs/findings/slow_links.md.
 _INT4 = "int4(bucket=64)"
 _FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
@@ -65,13 +72,13 @@ _FOUR_BIT_TABLES = {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}
 _FOUR_BIT_ORTH_DION = Candidate(
     "Orth-Dion, 4-bit",
     {
-        "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4, "auxiliary": {"lr": 0.005}},
+        "optimizer": {**_ORTH_DION["optimizer"], "factor_codec": _INT4, "auxiliary": {"lr": 0.005}},
         "compression.replicas": {"groups": _FOUR_BIT_TABLES},
     },
     "optimizer.rank_fraction",
     _RANK_FRACTIONS,
-    # The scaled study trains another model for fewer steps, which needs higher rates.
-    study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
+    study=_ORTH_DION_STUDY,
+    other_ranks=_OTHER_RANKS,
 )
 _ONE_BIT_MUON = Candidate(
     "Muon, 1-bit",
@@ -94,7 +101,7 @@ _TUNED_MULOCO = {
 }
 
 CANDIDATES = (
-    Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
+    Candidate("AdamW", {}, "accumulate", across_replicas=False, study={"optimizer.lr": STUDY_RATE}, exact=True),
     Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY, unsharded=_REPEATED),
     Candidate(
         "Orth-Dion",
@@ -103,15 +110,16 @@ CANDIDATES = (
         _RANK_FRACTIONS,
         across_replicas=False,
         study=_ORTH_DION_STUDY,
+        other_ranks=_OTHER_RANKS,
     ),
     Candidate(
         "Orth-Dion + PowerSGD",
         {**_ORTH_DION, **_POWERSGD},
         "optimizer.rank_fraction",
         _RANK_FRACTIONS,
-        study={**_ORTH_DION_STUDY, "compression.replicas.rank": 4},
+        study=_ORTH_DION_STUDY,
     ),
-    Candidate("PowerSGD", _POWERSGD, "compression.replicas.rank", _RANKS, study={"compression.replicas.rank": 4}),
+    Candidate("PowerSGD", _POWERSGD, "compression.replicas.rank", _RANKS),
     Candidate(
         "DeMo",
         {
@@ -120,20 +128,25 @@ CANDIDATES = (
         },
         "compression.replicas.k",
         _RANKS,
-        study={"optimizer.lr": 0.004},
+        study={"optimizer.lr": 0.002},
     ),
-    Candidate("DiLoCo", {"schedule": {"name": "diloco", "every": 100}}, "schedule.every"),
+    Candidate("DiLoCo", {"schedule": {"name": "diloco", "every": 100}}, "schedule.every", study=_OUTER_STUDY),
     Candidate(
         "Streaming DiLoCo",
         {"schedule": {"name": "streaming_diloco", "every": 100, "fragments": 4, "delay": 5}, "wire.outer": "fp4_e3m0"},
         "schedule.every",
         min_interval=4 * (5 + 1),
+        study=_OUTER_STUDY,
     ),
-    Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
+    Candidate(
+        "MuLoCo",
+        {**_MUON, "schedule": {"name": "muloco", "every": 30}},
+        "schedule.every",
+        study=_MUON_STUDY | _OUTER_STUDY,
+    ),
     Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
     _FOUR_BIT_ORTH_DION,
-    # A study tunes the row "MuLoCo" for its own model.
-    Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
+    Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=_MUON_STUDY),
     _ONE_BIT_MUON,
 )
 #: Label of the method in the user's own settings, if it is not one of the candidates.
@@ -167,7 +180,7 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
     mesh = scenario.mesh
     for candidate in CANDIDATES:
         if mesh.replicas > 1 or not candidate.across_replicas:
-            yield _adapt_tables(candidate, scenario)
+            yield from add_other_ranks(_adapt_tables(candidate, scenario))
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         accumulate -= accumulate % scenario.accumulate  # a slower GPU's share must be a whole number of examples
@@ -177,6 +190,19 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         yield Candidate(label, settings, None, study=None, is_large_batch=True)
     if stages := describe_pipeline(scenario):
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def add_other_ranks(candidate: Candidate) -> Iterator[Candidate]:
+    """Yield a candidate, and then the same method at each of its ``other_ranks``."""
+    yield candidate
+    for fraction in candidate.other_ranks:
+        optimizer = candidate.settings["optimizer"]
+        study = dict(candidate.study or {})
+        # An update's norm is proportional to the square root of its rank.
+        study["optimizer.lr"] = round(study["optimizer.lr"] * math.sqrt(optimizer["rank_fraction"] / fraction), 3)
+        label = f"{candidate.label} (rank 1/{1 / fraction:g})"
+        settings = {**candidate.settings, "optimizer": {**optimizer, "rank_fraction": fraction}}
+        yield replace(candidate, label=label, settings=settings, key=None, study=study, is_other_rank=True)
 
 
 def describe_pipeline(scenario: Scenario) -> dict[str, Any]:
@@ -199,7 +225,11 @@ def build_own_candidate(scenario: Scenario, given: Collection[str]) -> Candidate
     chosen |= {key.removeprefix("optimizer.") for key in given if key.startswith("optimizer.")}
     values = {key: getattr(optimizer, key, None) for key in chosen}
     defaults = {f"optimizer.{key}": value for key, value in optimizer.to_plan(values).items() if key not in chosen}
-    return Candidate(OWN_METHOD, defaults, None, study=None, unsharded={} if "form" in chosen else _REPEATED)
+    plain = (one for one in CANDIDATES if not one.across_replicas)
+    study = next(
+        (one.study for one in plain if {**BASELINE, **one.settings}["optimizer"]["name"] == optimizer.name), {}
+    )
+    return Candidate(OWN_METHOD, defaults, None, study=study, unsharded={} if "form" in chosen else _REPEATED)
 
 
 def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
@@ -43,6 +43,7 @@ from simdist.planner.site_selection import (
     has_unequal_sites,
     plan_best_site,
     plan_best_subset,
+    plan_method_alone,
 )
 from simdist.planner.step_range import could_tie
 from simdist.results.compare.conditions import Difference
@@ -94,6 +95,7 @@ class RankedMethod:
             processes in the same time. It beats one site if it needs fewer to reach the same loss. None if no such run
             fits in memory.
         fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
+        alone: the same method on one site at the same global batch, if it fits in memory there.
     """
 
     candidate: Candidate
@@ -103,6 +105,7 @@ class RankedMethod:
     bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
     fit: MemoryFit | None = None
+    alone: SitePlan | None = None
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -143,6 +146,7 @@ class RankedMethod:
             "workers": self.plan.scenario.workers,
             "global_batch": self.plan.global_batch,
             "break_even_token_factor": self.break_even_token_factor,
+            "one_site": self.alone and self.alone.to_dict(tokens),
             "published": None if published is None else asdict(published),
             "compute_utilisation": self.plan.utilisation,
             "bottleneck_bytes_per_step": self.plan.bottleneck_bytes_per_step,
@@ -197,6 +201,15 @@ class Ranking:
         return next((method for method in self.methods if method.candidate.label == ONE_SITE), None)
 
     @property
+    def faster_alone(self) -> RankedMethod | None:
+        """The method that beats every row if it runs on one site alone, unless AdamW on one site already does."""
+        days = {row.alone.plan.count_days(1): row for row in self.methods if row.alone}
+        first = self.methods[0]
+        if not days or (first is self.one_site and first.plan.memory.fits()):
+            return None
+        return days[min(days)] if (False, min(days)) < _rank_plan(first.plan) else None
+
+    @property
     def tied(self) -> tuple[RankedMethod, ...]:
         """The first method, and the others that fit and may be as fast within the ranges of their step times."""
         leader, *others = self.rivals or self.methods[:1]
@@ -207,6 +220,7 @@ class Ranking:
         return {
             "methods": [method.to_dict(tokens) for method in self.methods],
             "tied": [method.candidate.label for method in self.tied],
+            "faster_on_one_site": self.faster_alone and self.faster_alone.candidate.label,
             "tokens": tokens,
             "target_utilization": self.utilization,
             "left_out": dict(self.left_out),
@@ -227,7 +241,7 @@ def rank_methods(
     given: Collection[str] = (),
     on_order: Callable[[Ranking], None] | None = None,
 ) -> Ranking:
-    """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
+    """Estimate every applicable method on the model, mesh and network of ``scenario``, and on one of its sites.
 
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
@@ -279,8 +293,8 @@ def rank_methods(
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(scenario, given)):
-        # Rows without a key need their own layout search, during which the others can be analyzed.
-        if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
+        # While a row searches for its own layout, the others can be analyzed.
+        if len(rows) == _FIRST_BATCH or (_needs_search(candidate) and not _needs_search(rows[-1].candidate)):
             load_kernel_ahead(_REPLAYS_PER_PLAN)
             analyses.start()
         add_method(candidate)
@@ -292,6 +306,7 @@ def rank_methods(
     except InputError as error:
         left_out[ONE_SITE] = str(error)
     if alone is not None:
+        rows[:] = [*_add_one_site(rows, scenarios, simulators, planner)]
         add_row(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
     subset = None
     if winner.plan.memory.fits() and has_unequal_sites(base):
@@ -330,6 +345,22 @@ def rank_methods(
     analyses.finish()
     methods = _sort_methods(rows[:listed])
     return replace(ranking, methods=methods, _bf16_rows=tuple(rows[listed:]), reversals=tuple(filter(None, reversals)))
+
+
+def _needs_search(candidate: Candidate) -> bool:
+    return candidate.key is None and not candidate.is_other_rank
+
+
+def _add_one_site(
+    rows: Sequence[RankedMethod], scenarios: Mapping[str, Scenario], simulators: SimulatorCache, planner: Planner
+) -> Iterator[RankedMethod]:
+    """Yield the rows with their methods on one site, where reports offer them too. The pipeline's method is AdamW."""
+    for row in rows:
+        site = None
+        if "mesh.stages" not in row.candidate.settings:
+            with suppress(InputError):  # the method needs several replicas
+                site = plan_method_alone(scenarios[row.candidate.label], simulators, planner)
+        yield replace_lazily(row, alone=site) if site and site.fit.plan else row
 
 
 def _add_break_even(row: RankedMethod, alone: SitePlan | None) -> RankedMethod:

@@ -175,6 +175,9 @@ def compare_plans(
     }
     assumed = {label: parts for label, one in carried.items() if (parts := _list_assumed(plans[label].scenario, one))}
     comparison = replace(comparison, carried_over=carried, assumed_traffic=assumed, caption=summarize_cluster(base))
+    if unplanned := [label for label in methods if label not in choices]:
+        omission = f"Not ranked across sites: {join_labels(unplanned)} could not be planned (see the notes)."
+        comparison = replace(comparison, omissions=[omission])
     return replace(comparison, fixed_settings=fixed_settings, exact=exact, differences=differences, notes=notes)
 
 

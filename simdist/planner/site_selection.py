@@ -42,6 +42,15 @@ class SitePlan(NamedTuple):
     plan: RunEstimate
     fit: MemoryFit
 
+    def to_dict(self, tokens: float | None) -> dict[str, Any]:
+        """Return the plan as plain data, with the days that ``tokens`` take."""
+        return {
+            "settings": {**self.settings, **self.fit.settings},
+            "step_seconds": self.plan.step_seconds,
+            "global_batch": self.plan.global_batch,
+            "days": None if tokens is None else self.plan.count_days(tokens),
+        }
+
 
 class UnhelpfulSites(NamedTuple):
     """Sites that raise the throughput by less than :data:`MIN_SPEEDUP`.

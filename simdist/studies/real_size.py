@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -13,7 +13,7 @@ from typing import Any
 
 from simdist.errors import InputError, suggest
 from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
-from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD
+from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, add_other_ranks
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
@@ -28,6 +28,7 @@ from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
+from simdist.results.compare.scaled_studies import ScaledFrom, describe_few_rounds, read_scaled_from
 from simdist.results.compare.token_multipliers import (
     TokenMultiplier,
     choose_reference,
@@ -57,6 +58,21 @@ def check_model(model: str) -> None:
         raise InputError(
             f"--model: got the scenario {model!r}; expected a preset, a Hugging Face model or FILE.py:FUNCTION"
         )
+
+
+def list_report_options(model: str, options: Iterable[tuple[str, object]], changes: Sequence[str]) -> list[str]:
+    """Return the arguments with which a report plans a plan's model and cluster; none if ``model`` is a scenario.
+
+    Args:
+        options: each flag of the cluster, with its value or None.
+        changes: the plan's ``KEY=VALUE`` overrides, of which a study's methods carry some themselves.
+
+    >>> list_report_options("gpt2-124m", [("--sites", 2), ("--link", None)], ["accumulate=2", "optimizer.lr=1"])
+    ['--model', 'gpt2-124m', '--sites', '2', '--set', 'accumulate=2']
+    """
+    kept = [("--set", text) for text in changes if not is_declared([text.partition("=")[0]], METHOD_KEYS)]
+    pairs = [("--model", model), *options, *kept] if is_bare_model(model) else []
+    return [word for flag, value in pairs if value is not None for word in (flag, str(value))]
 
 
 def complete_link(layout: SiteLayout, given: Collection[str]) -> SiteLayout:
@@ -118,6 +134,9 @@ def compare_at_size(
         label: carry_settings(run.scenario, cluster, batches[label] / smallest, given) for label, run in runs.items()
     }
     _keep_compared_dtypes(methods, runs)
+    scaled_from = read_scaled_from(runs.values()) or ScaledFrom()
+    for label in methods.keys() & scaled_from.methods.keys():
+        methods[label] |= scaled_from.methods[label]
     own = {"model": cluster.to_dict()["workload"], **given}
     guard = nullcontext if trusted else partial(_require_trust, own)
     with guard():  # fail before anything is planned
@@ -127,6 +146,9 @@ def compare_at_size(
     with guard():
         comparison = compare_plans(cluster, methods, multipliers, given, tokens, studied=_list_studied(rung))
         comparison = add_larger_batch(comparison, cluster, methods, given)
+    # A rank that was scaled along with the model is covered by the compression ratio.
+    fixed = {label: texts for label, texts in comparison.fixed_settings.items() if label not in scaled_from.methods}
+    comparison = replace(comparison, fixed_settings=fixed)
     differing = _list_differing(*(select_method_settings(run.scenario) for run in runs.values()))
     carried = (*METHOD_KEYS, *_ACCOUNTED_KEYS, *(key for changes in methods.values() for key in changes))
     others = [key for key in differing if not is_declared([key], carried)]
@@ -311,9 +333,23 @@ def _add_study(
     setup = {**comparison.setup, "Multipliers": source}
     found = find_trends(measure_rung_multipliers(ladder), study.rung) if study.rung else {}
     trends = {label: found[name] for label, name in names.items() if name in found}
-    return replace(
-        comparison, setup=setup, measured_parameters=parameters, trends=trends, notes=[*dict.fromkeys(notes)]
-    )
+    omissions = [*_describe_misses(study, names, comparison.multipliers), *comparison.omissions]
+    comparison = replace(comparison, setup=setup, measured_parameters=parameters, trends=trends, omissions=omissions)
+    return replace(comparison, notes=[*dict.fromkeys(notes)])
+
+
+def _describe_misses(
+    study: Comparison, names: Mapping[str, str], multipliers: Mapping[str, TokenMultiplier]
+) -> list[str]:
+    """Return sentences on the methods that diverged or missed the target, and on those that cannot be evaluated."""
+    methods = [method for method in study.methods if method.label in names.values()]
+    reaching = [name for label, name in names.items() if math.isfinite(multipliers[label].value)]
+    diverged = [one.label for one in methods if one.label not in reaching and any(run.diverged for run in one.runs)]
+    missed = [one.label for one in methods if one.label not in (*reaching, *diverged)]
+    reasons = {"diverged in the study": diverged, "did not reach the study's target": missed}
+    sentences = [f"Not ranked: {join_labels(labels)} {reason}." for reason, labels in reasons.items() if labels]
+    scaled_from = read_scaled_from(study.shown_runs) or ScaledFrom()
+    return [*sentences, *describe_few_rounds(methods, reaching), *scaled_from.notes]
 
 
 def read_multipliers(sources: Sequence[str]) -> tuple[list[Path], dict[str, float]]:
@@ -332,5 +368,6 @@ def read_multipliers(sources: Sequence[str]) -> tuple[list[Path], dict[str, floa
             raise InputError(
                 f"--multiplier: got {text!r}; expected a study's folder, or LABEL=X as in Muon=0.8"
             ) from None
-    _check_values(values, [*(one.label for one in CANDIDATES), OWN_METHOD])  # before the ranking, which takes a while
+    labels = [one.label for candidate in CANDIDATES for one in add_other_ranks(candidate)]
+    _check_values(values, [*labels, OWN_METHOD])  # before the ranking, which takes a while
     return folders, values

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from simdist.files.yaml_io import dump_yaml
 from simdist.named_config import to_plain_data
+from simdist.results.compare.scaled_studies import ScaledFrom
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
@@ -92,7 +93,8 @@ class StudySettings(Settings):
         seeds: the seeds of the final runs. They must differ from the tuning seeds.
         networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is retimed,
             without retraining, under every combination.
-        target: the loss used for time-to-target comparisons. If null, the report chooses one.
+        target: the loss used for time-to-target comparisons. If null, the report chooses one. With ``budgets``,
+            ``baseline`` is the first method's mean final loss at budget 1.
         quick: the overrides that ``--quick`` applies, by dotted study key, such as ``base.steps``, ``seeds`` or
             ``tuning.trials``.
         budgets: token budgets as multiples of each method's ``steps``, such as ``[0.25, 0.5, 1, 2]``. Each method is
@@ -102,7 +104,10 @@ class StudySettings(Settings):
             {"workload.width": 64}]``, or ``{"workload.width": [32, 64]}`` for short. Each rung keeps the tokens per
             parameter and the global batch of ``base``, unless it sets ``steps`` or the batch. Its tuning starts from
             the previous rung's best values.
+        scaled_from: the plan to which ``simdist plan --study`` has scaled the study.
     """
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scaled_from"})
 
     name: FolderName = "study"
     base: Scenario
@@ -110,10 +115,11 @@ class StudySettings(Settings):
     tuning: TuningSettings | None = None
     seeds: Seeds = (0, 1, 2)
     networks: Values = Field(default_factory=dict)
-    target: PositiveFloat | None = None
+    target: PositiveFloat | Literal["baseline"] | None = None
     quick: dict[str, Any] = Field(default_factory=dict)
     budgets: tuple[PositiveFloat, ...] = ()
     rungs: Annotated[tuple[dict[str, Any], ...], BeforeValidator(_zip_rungs)] = ()
+    scaled_from: ScaledFrom | None = None
 
     @field_validator("budgets")
     @classmethod

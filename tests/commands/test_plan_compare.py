@@ -41,15 +41,15 @@ def compared(tmp_path_factory):
 def test_the_ranking_leads_with_the_fastest_method(compared):
     folder, output, methods = compared
     derived = {"AdamW, pipeline", "AdamW, one site", "AdamW, bf16 gradients", LARGE_BATCH, "As configured"}
-    assert set(methods) == {one.label for one in CANDIDATES} | derived
+    assert set(methods) == {one.label for main in CANDIDATES for one in candidates.add_other_ranks(main)} | derived
     assert methods["As configured"]["schedule"] == "local_sgd"
     *days, _ = (method["days"] for method in methods.values())
     assert [*methods][-1] == LARGE_BATCH
     assert days == sorted(days)
-    tie, leader, *_ = output.splitlines()
+    tokens, tie, leader, *_ = output.splitlines()
     assert tie.startswith(f"Fastest: a tie of {next(iter(methods))}")
     assert f"{methods['AdamW, one site']['days'] / days[0]:.3g}x" in leader
-    assert output.count("convergence") == 1
+    assert "equal tokens" in tokens
     assert (folder / "out" / "utilization.png").stat().st_size
     for method in methods.values():
         assert method["global_batch"] == 4 * 8192 * (32 if method["method"] == LARGE_BATCH else 1)
@@ -93,6 +93,9 @@ def test_the_study_has_the_ratio_of_the_plan_and_every_method_trains(compared, t
     folder, _, methods = compared
     study = load_study(str(folder / "study.yaml"))
     assert next(iter(study.methods)) == "AdamW"
+    options = " ".join(study.scaled_from.options)
+    assert options.startswith(f"--model llama3.2-1b --gpus-per-site 2 --link {LINK} --tokens 1B --set workload.depth=2")
+    assert "schedule" not in options
     small, large = simdist.plan(study.base), methods["AdamW"]
     useful = large["compute_utilisation"] * large["step_seconds"]
     assert small.utilisation * small.step_seconds == pytest.approx(useful, rel=1e-3)
@@ -149,7 +152,7 @@ def test_links_with_their_own_values_set_the_curve_and_the_study(topology, tmp_p
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
     assert re.search(r"Bottleneck: latency( \(network.latencies\))?, \d+% of the step", result.output)
-    assert result.stdout.startswith("Fastest: one site alone.")
+    assert result.stdout.splitlines()[1].startswith("Fastest: one site alone.")
     alone, method, _, _ = methods = json.loads(Path("out/plan.json").read_text())["methods"]
     assert (alone["workers"], method["method"]) == (1, "AdamW")
     again = json.loads(CliRunner().invoke(app, ["plan", "out", "--json"]).stdout)["plans"].values()

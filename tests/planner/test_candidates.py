@@ -63,7 +63,18 @@ def test_ranks_double_and_intervals_leave_room_for_the_transfers_in_flight():
 
 
 def test_one_replica_has_only_the_optimizers():
-    assert list(list_by_label({"mesh.replicas": 1}, 2048)) == ["AdamW", "Muon", "Orth-Dion"]
+    ranks = ["Orth-Dion (rank 1/8)", "Orth-Dion (rank 1/16)"]
+    assert list(list_by_label({"mesh.replicas": 1}, 2048)) == ["AdamW", "Muon", "Orth-Dion", *ranks]
+
+
+@pytest.mark.parametrize("label", ["Orth-Dion", "Orth-Dion, 4-bit"])
+def test_orth_dion_has_rows_that_differ_only_in_rank(label):
+    listed = list_by_label({})
+    base = build_scenario({})
+    lower = listed[f"{label} (rank 1/16)"]
+    expected = vary_scenario(base, {**listed[label].settings, "optimizer.rank_fraction": 1 / 16})
+    assert vary_scenario(base, lower.settings) == expected
+    assert lower.study["optimizer.lr"] == 2 * listed[label].study["optimizer.lr"]
 
 
 @pytest.mark.parametrize(("accumulate", "batch", "expected"), [(1, 2**20, 4), (3, 3 * 2**19, 8), (2, 2**22, None)])

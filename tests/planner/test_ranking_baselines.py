@@ -10,6 +10,8 @@ from simdist.machine import forked_call
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES, list_candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.planner.real_size import compare_plans
+from simdist.results.compare.token_multipliers import TokenMultiplier
 
 SMALL = {"workload.depth": 1, "workload.context": 64, "mesh.replicas": 2, "mesh.shards": 2}
 SITES = {"network": {"topology": "sites", "site_size": 2}}
@@ -117,6 +119,29 @@ def test_a_site_that_is_too_small_is_reported_and_does_not_win(tmp_path, capsys)
     assert [(row["workers"], row["break_even_token_factor"]) for row in rows] == [(4, None), (4, None), (2, None)]
     assert {row["method"] for row in rows[:2]} == {"AdamW", "AdamW, bf16 gradients"}
     assert "does not fit one site" in capsys.readouterr().out
+
+
+def test_each_method_has_the_one_site_plan_of_a_report_at_real_size():
+    settings = {"optimizer": "muon", "compression.replicas": {"name": "powersgd", "rank": 1}}
+    ranked = ranking.rank_methods(build_scenario(settings))
+    rows = {row.candidate.label: row for row in ranked.methods}
+    own = rows["As configured"]
+    methods = {"Own": {key: getattr(own.plan.scenario, key) for key in ("optimizer", "compression")}}
+    choice = compare_plans(ranked.scenario, methods, {"Own": TokenMultiplier(1.0)}).choices["Own, one site alone"]
+    assert own.alone.plan.scenario.compression.replicas is None
+    assert own.to_dict()["one_site"]["step_seconds"] == min(choice.step_seconds.values())
+    assert rows["AdamW"].alone.plan.step_seconds == ranked.one_site.plan.step_seconds
+    assert ranked.faster_alone is None
+
+
+def test_a_method_that_alone_fits_one_site_is_named_first(tmp_path, capsys):
+    sharded = {"mesh.replicas": 1, "mesh.shards": 4}
+    memory = int(simdist.plan(build_scenario(sharded)).memory.reserved()) + 1
+    scenario = build_scenario(sharded | {"compute.memory": memory, "optimizer": "sgd"})
+    result = compare_command({"model": scenario}, None, None, tmp_path, None, given=["mesh.tensor", "wire"])
+    assert result["faster_on_one_site"] == "As configured"
+    tokens, first, *_ = capsys.readouterr().out.splitlines()
+    assert ("equal tokens" in tokens, "As configured on one site" in first) == (True, True)
 
 
 def test_a_compressed_method_does_not_quote_the_uncompressed_loss():

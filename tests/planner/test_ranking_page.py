@@ -68,7 +68,7 @@ def test_the_headline_precedes_every_curve_and_bottleneck(compare, monkeypatch, 
     monkeypatch.setattr(ranking, "_analyze", stop)
     with pytest.raises(AnalysisStartedError):
         compare()
-    assert re.match(r"Fastest: .* per step", capsys.readouterr().out, re.DOTALL)
+    assert re.match(r"[^\n]*equal tokens[^\n]*\nFastest: .* per step", capsys.readouterr().out, re.DOTALL)
 
 
 def test_each_sites_latency_is_scaled():

@@ -254,6 +254,7 @@ def test_plans_name_fixed_sizes_start_ups_and_rejected_methods():
     comparison = compare_plans(cluster, methods, multipliers, SMALL)
     assert ([*comparison.choices], comparison.tokens) == (["Late", "Late, one site alone"], 100e9)
     assert comparison.fixed_settings == {"Late": ["compression.replicas.rank=1"]}
+    assert ["Wrong" in sentence for sentence in comparison.omissions] == [True]
     assert comparison.choices["Late"].slow_link_bytes > 0
     assert comparison.setup["Model"].endswith(" 512 tokens per step")
     for part in ("Left out Wrong: optimizer.lr", "One site alone", "0.8 to 1.8", "start-up of 1,000 steps"):

@@ -172,6 +172,7 @@ def plan(
         if quick is None:
             return plan_command(model, changes, over or [], out, layout, budget, verbose, as_json, best_layout)
         from simdist.commands.plan_compare import compare_command
+        from simdist.studies.real_size import list_report_options
 
         points = resolve_plan_scenarios(model, changes, over or [], layout)
         if any(scenario.losses for scenario in points.values()):
@@ -179,8 +180,12 @@ def plan(
                 "got --losses with --compare, but a curve belongs to one method; expected one plan for each curve, and "
                 "`simdist report` to compare them"
             )
+        repeated = {"--sites": sites, "--gpus-per-site": gpus_per_site, "--cluster": cluster, "--link": link}
+        pairs = [*repeated.items(), *(("--site", one) for one in site or ()), ("--tokens", tokens)]
+        again = list_report_options(model, pairs, changes)
+        given = parse_set(changes)
         return compare_command(
-            points, budget, utilization, out, study, layout.names, verbose, parse_set(changes), quick, multiplier or ()
+            points, budget, utilization, out, study, layout.names, verbose, given, quick, multiplier or (), again
         )
 
 

@@ -7,10 +7,12 @@ loss, time and bytes are those of that budget's own run, so that every compariso
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from statistics import fmean
+from typing import Any
 
 import numpy as np
 
@@ -20,6 +22,8 @@ from simdist.results.compare.loss_metrics import (
     FINAL_TRAIN_LOSS,
     LossKind,
     Target,
+    choose_loss_kind,
+    final_loss,
     loss_curve,
     read_paid_seconds,
     sent_per_worker,
@@ -67,8 +71,20 @@ def read_study_target(runs: Sequence[Run]) -> float | None:
         study = read_study(get_study_file(run))
         # A user's own study.yaml may lie beside a folder of unrelated runs.
         is_member = isinstance(study.get("methods"), dict) and run.saved.get("label") in study["methods"]
-        targets.add(study["target"] if is_member and isinstance(study.get("target"), int | float) else None)
+        target = study.get("target") if is_member else None
+        if target == "baseline":
+            target = _measure_baseline_loss(study, runs)
+        targets.add(target if isinstance(target, int | float) else None)
     return targets.pop() if len(targets) == 1 else None
+
+
+def _measure_baseline_loss(study: Mapping[str, Any], runs: Sequence[Run]) -> float | None:
+    """Return the mean final loss of a study's first method at budget 1; None if no seed has finished that."""
+    label, changes = next(iter(study["methods"].items()))
+    steps = {**study.get("base", {}), **changes}.get("steps")
+    own = [one for run in runs if run.saved.get("label") == label for one in run.budgets or [run]]
+    ended = [run for run in own if run.finished and run.scenario.get("steps") == steps]
+    return fmean(final_loss(run, choose_loss_kind(runs)) for run in ended) if ended else None
 
 
 def _merge_method(runs: Sequence[Run]) -> list[Run]:

@@ -206,8 +206,9 @@ class RealSizeComparison:
     def _find_decider(
         self, part: FastestRange, rivals: Collection[str], worst: Mapping[str, TimeCurve]
     ) -> Decider | None:
-        """Return the closest of the rivals that can win within the bands, in the middle of a range."""
-        rate = float(f"{math.sqrt(part.low * part.high):.2g}")
+        """Return the closest of the rivals that can win within the bands, on the own link or in a range's middle."""
+        middle = float(f"{math.sqrt(part.low * part.high):.2g}")
+        rate = self.bandwidth if part.low <= self.bandwidth <= part.high else middle
 
         def estimate(label: str, multiplier: float = 1.0) -> float:
             return float(interpolate_seconds(self.scale_times(label, multiplier), [rate])[0])
@@ -235,6 +236,13 @@ class RealSizeComparison:
         factor = float(f"{self.parameters / self.measured_parameters:.2g}")
         size = format_count(self.measured_parameters)
         return f"Multipliers were measured at {size} parameters, and {self.model} has {factor:,.10g} times as many."
+
+    @property
+    def token_note(self) -> str:
+        """A sentence on where each method's tokens come from, which is why a ranking may name another winner."""
+        is_given = any(one.source == "given" and not one.is_baseline for one in self.multipliers.values())
+        source = "the given multipliers" if is_given else "the tokens that the study measured for each method"
+        return f"These times use {source}; `plan --compare` assumes equal tokens."
 
     @property
     def batch_note(self) -> str:
@@ -267,18 +275,12 @@ class RealSizeComparison:
         margin = f" It is {outcome.margin.describe()}." if outcome.margin else ""
         if (decider := outcome.decider) is None:
             return self._name(leader), f"is the winner across the bands.{margin}"
-        own = self.get_multiplier(leader)
-        other = self.get_multiplier(decider.rival)
-        ratio = f"{own.shown / other.shown:.3g}×"
-        if own.bound or other.bound:
-            ratio = f"{own.text} against {other.text}"
-        evidence = f"the study measured {ratio}"
-        if "given" in (own.source, other.source):
-            evidence = f"the given multipliers make that {ratio}"
-        elif self.measured_parameters:
-            evidence += f" at {format_count(self.measured_parameters)} parameters"
-        condition = f"it needs under {decider.limit:.3g}× the {self.unit} of {self._name(decider.rival)}"
-        return self._name(leader), f"wins at {rate_label(decider.bandwidth)} if {condition}; {evidence}.{margin}"
+        ties = join_words([*map(self._name, outcome.range.labels[1:])], limit=3)
+        lead = f"ties with {ties}" if ties else "is fastest with these multipliers"
+        rival = self._name(decider.rival)
+        needed = self.get_multiplier(leader).shown / decider.limit
+        reversal = f"At {rate_label(decider.bandwidth)}, {rival} would be faster with a multiplier below {needed:#.3g}×"
+        return self._name(leader), f"{lead}.{margin} {reversal}; it has {self.get_multiplier(decider.rival).text}."
 
     def _name(self, label: str) -> str:
         choice = self.choices[label]
@@ -311,8 +313,10 @@ class RealSizeComparison:
         width = max(len(one.range.span) for one in self.outcomes)
         rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
-        verdict = [self.describe_own_link(), lead, *rows, self.batch_note]
-        return "\n".join(filter(None, [*self.condition_notes, *verdict, self.extrapolation, BAND_NOTE]))
+        verdict = [self.describe_own_link(), *self.omissions, lead, *rows, self.batch_note]
+        return "\n".join(
+            filter(None, [self.token_note, *self.condition_notes, *verdict, self.extrapolation, BAND_NOTE])
+        )
 
     def __repr__(self) -> str:
         return self.conclusion
@@ -329,6 +333,7 @@ class RealSizeComparison:
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
             "changed_methods": self.changed_methods,
+            "omissions": [*self.omissions],
             "carried_over": {
                 method: {"study": one.study._asdict(), "plan": one.plan._asdict()}
                 for method, one in self.carried_over.items()

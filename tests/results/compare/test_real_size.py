@@ -78,7 +78,8 @@ def test_a_method_on_one_site_shares_its_multiplier():
 )
 def test_the_conclusion_begins_with_the_fastest_on_the_own_link(bandwidth, expected):
     comparison = build({"A": (9, 1e9), "B": (1, 1e9)}, {"A": BASELINE, "B": TokenMultiplier(0.5)}, {"B": 2})
-    first_line = replace(comparison, bandwidth=bandwidth).conclusion.splitlines()[0]
+    tokens, first_line, *_ = replace(comparison, bandwidth=bandwidth).conclusion.splitlines()
+    assert "given multipliers" in tokens
     assert first_line == f"At {rate_label(bandwidth)} and 10 tokens per step, {expected}"
 
 
@@ -96,8 +97,17 @@ def test_the_deciding_multiplier_is_stated_with_the_measured_one():
     measured = TokenMultiplier(1.24, source="budgets")
     comparison = build({"A": (1.3, 0), "B": (1, 0)}, {"A": BASELINE, "B": measured})
     assert list_verdicts(comparison) == [("B", "A")]
-    assert all(part in comparison.conclusion for part in ("under 1.3×", "1.24× at 100k", "10,000 times"))
+    assert all(
+        part in comparison.conclusion for part in ("1 Gbit/s, A would", "below 0.954×; it has 1.00×", "10,000 times")
+    )
+    assert "measured" in comparison.token_note
     assert "confidence" not in comparison.conclusion
+
+
+def test_a_tie_is_not_called_a_win():
+    comparison = build({"A": (1, 0), "B": (1, 0)}, {"A": BASELINE, "B": TokenMultiplier(1.0)})
+    [outcome] = comparison.outcomes
+    assert comparison.describe_outcome(outcome)[1].startswith("ties with B.")
 
 
 def test_bounds_and_fixed_sizes_prevent_a_winner():
@@ -122,7 +132,7 @@ def test_a_trend_that_could_reverse_the_verdict_prevents_a_winner(method, is_ris
     comparison = build({"A": (2, 0), "B": (1, 0), "C": (3, 0)}, multipliers)
     comparison = replace(comparison, trends={method: Trend(1000, TokenMultiplier(1.234), is_rising)})
     assert list_verdicts(comparison) == [("B", rival)]
-    assert "1.23×" in comparison.conclusion.splitlines()[0]
+    assert "1.23×" in comparison.conclusion.splitlines()[1]
 
 
 def test_the_figure_begins_where_a_curve_enters_it():
