@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
@@ -17,6 +18,7 @@ from simdist.results.compare.margins import format_factor
 from simdist.results.compare.methods import find_shared_loss, list_reaching
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.ranking import Verdict
+from simdist.results.compare.scaled_studies import ScaledFrom, list_scaled_study_notes, read_scaled_from
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.compare.winners import (
     count_choices,
@@ -72,6 +74,7 @@ class Conclusion(NamedTuple):
 def list_preconditions(comparison: Comparison) -> list[str]:
     """Return the sentences that must precede any winner, because they may void it."""
     sentences = [note for note in comparison.condition_notes if note != comparison.alignment]
+    sentences += list_scaled_study_notes(comparison.methods, comparison.reaching) if comparison.target.exists else []
     if comparison.data.mixes_revisions:
         sentences.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
@@ -91,7 +94,8 @@ def describe_scale(comparison: Comparison) -> list[str]:
     text = f"Bandwidths scale with {model}, the device and the batch."
     if comparison.lacks_losses or any(run.launched or run.imported for run in runs):
         return [text]
-    return [f"{text} At real size:\n  simdist report {comparison.source} --model llama3-8b --link 1Gbit/s,30ms"]
+    options = shlex.join((read_scaled_from(runs) or ScaledFrom()).options) or "--model llama3-8b --link 1Gbit/s,30ms"
+    return [f"{text} At real size:\n  simdist report {comparison.source} {options}"]
 
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
