@@ -61,13 +61,17 @@ class LayoutSearch:
 
     Args:
         given: the dotted keys that the user has set, even if to their defaults.
+        site_size: if given, tensor and expert groups must divide it, so that only shards and stages span sites.
 
     Attributes:
         fixed: the keys that the search leaves as they are in ``scenario``.
         rejections: the layouts that could not be planned.
     """
 
-    def __init__(self, scenario: Scenario, given: Collection[str], simulators: SimulatorCache) -> None:
+    def __init__(
+        self, scenario: Scenario, given: Collection[str], simulators: SimulatorCache, site_size: int = 0
+    ) -> None:
+        self._site_size = site_size
         self.fixed = tuple(key for key in _OPTIONAL_KEYS if key in given or _is_changed(scenario, key))
         # The shares of unequal GPUs are whole examples of the batch per worker, which a tensor size would change.
         self._has_shares = any(group.batch_share < 1 for group in scenario.compute.groups)
@@ -156,14 +160,14 @@ class LayoutSearch:
     def _list_tensor_sizes(self, scenario: Scenario) -> list[int]:
         if "mesh.tensor" in self.fixed or self._has_shares:
             return [scenario.mesh.tensor]
-        return _list_divisors(math.gcd(scenario.mesh.shards, get_server_size(scenario)))
+        return _list_divisors(math.gcd(scenario.mesh.shards, get_server_size(scenario), self._site_size))
 
     def _list_expert_sizes(self, scenario: Scenario, tensor: int) -> list[int]:
         mesh = scenario.mesh
         params = (param for unit in self._simulators.get_task(scenario).units for param in unit.params)
         if "mesh.experts" in self.fixed or not any(len(param.shape) == 3 for param in params):  # stacked experts
             return [mesh.experts]
-        in_server = math.gcd(mesh.shards * mesh.tensor, get_server_size(scenario))
+        in_server = math.gcd(mesh.shards * mesh.tensor, get_server_size(scenario), self._site_size)
         return _list_divisors(max(1, in_server // tensor))
 
     def _time_expert_sizes(self, scenario: Scenario, tensor: int, to_beat: float) -> list[MemoryFit]:

@@ -31,6 +31,7 @@ from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeCo
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
+from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.assumed_values import list_adaptive_parts
 from simdist.scenario.compression_warnings import can_average_gradients
@@ -84,7 +85,8 @@ def compare_plans(
     base = vary_scenario(override(cluster, select_precision(cluster, given)), BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     free_search = LayoutSearch(base, given, simulators)
-    pinned_search = LayoutSearch(base, {*given, *SHARDING_KEYS}, simulators)
+    site_size = math.gcd(*map(len, list_sites(base)))
+    pinned_search = LayoutSearch(base, {*given, *SHARDING_KEYS}, simulators, site_size)
 
     def search(scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         is_pinned = not keep_forms and "shards" in measure_spans(scenario)

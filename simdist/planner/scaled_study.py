@@ -23,7 +23,7 @@ from simdist.planner.ranking import RankedMethod, Ranking
 from simdist.planner.real_size import list_fixed_settings
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, retime_step, scale_slow_links
 from simdist.planner.site_spans import AXES, measure_spans
-from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.labels import join_labels
 from simdist.runs.replay.repeated_waves import iter_compute_seconds
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
@@ -69,7 +69,9 @@ def build_scaled_study(ranking: Ranking, options: Sequence[str] = ()) -> dict[st
         InputError: if the plan has a bandwidth trace, or no traffic on the links of ``network.bandwidth``.
     """
     large = ranking.baseline
-    if large.scenario.mesh.replicas != ranking.scenario.mesh.replicas:  # the baseline merged replicas to fit in memory
+    # The baseline's layout may have merged replicas, or replaced shards by tensor parallelism, which cannot be trained.
+    is_merged = large.scenario.mesh.replicas != ranking.scenario.mesh.replicas
+    if is_merged or measure_spans(large.scenario) != measure_spans(ranking.scenario):
         large = plan(vary_scenario(ranking.scenario, BASELINE))
     if not (large.bottleneck_bytes_per_step and measure_spans(large.scenario)):
         raise InputError(
@@ -244,12 +246,10 @@ def _describe_differences(rows: dict[str, RankedMethod], scaled: dict[str, _Scal
     if missing := [label for label, one in scaled.items() if one is None]:
         notes.append(f"This study lacks {join_labels(missing)}, which the small model does not support.")
     differing = [
-        f"{quote_label(label)} sends {one.byte_factor:.2g}×"
-        for label, one in scaled.items()
-        if one and one.mismatch > BYTES_TOLERANCE
+        f"{label} {one.byte_factor:.2g}×" for label, one in scaled.items() if one and one.mismatch > BYTES_TOLERANCE
     ]
     if differing:
-        notes.append(f"Relative to AdamW, {join_words(differing)} the plan's bytes, so the study's times differ too.")
+        notes.append(f"After scaling, these send a multiple of their planned slow-link bytes: {'; '.join(differing)}.")
     if scaled.get(OWN_METHOD) and not rows[OWN_METHOD].candidate.study:
         notes.append(f"{OWN_METHOD} starts from the plan's learning rate, which may not suit the small model.")
     return notes

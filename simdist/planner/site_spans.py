@@ -66,27 +66,36 @@ def carry_layout(scenario: Mapping[str, Any], cluster: Scenario, given: Collecti
         outermost = next((axis for axis in spread if getattr(mesh, axis) > 1), "replicas")
         spans = {outermost: getattr(mesh, outermost)}
     if cluster.mesh.replicas == 1 or {"mesh", *(f"mesh.{axis}" for axis in AXES)} & {*given}:
+        if "shards" in spans and (span := measure_spans(cluster).get("shards")):
+            return _carry_sharding(scenario, mesh.shards // spans["shards"], cluster.mesh.shards // span, given)
         return describe_pipeline(cluster) if [*spans] == ["stages"] else {}
     across = dict.fromkeys(AXES, 1) | _divide_sites(cluster.mesh.replicas, spans)
     inside = _divide_site(mesh, spans, across, cluster)
     sizes = {axis: across[axis] * inside[axis] for axis in AXES}
-    changes = {f"mesh.{axis}": sizes[axis] for axis in AXES[:2]} | resize_shards(cluster.mesh, sizes["shards"])
-    changes |= _place_workers(across, inside, cluster.mesh.tensor)
     if all(sizes[axis] == getattr(cluster.mesh, axis) for axis in AXES) and across["shards"] == 1:
         return {}
+    changes = {f"mesh.{axis}": sizes[axis] for axis in AXES[:2]} | resize_shards(cluster.mesh, sizes["shards"])
+    changes |= _place_workers(across, inside, cluster.mesh.tensor)
     if across["shards"] > 1:
-        reshard = mesh.reshard_after_forward
-        if not isinstance(reshard, bool | None):  # the same share of a site keeps a copy of the parameters
-            reshard = math.gcd(max(1, reshard * inside["shards"] * spans["shards"] // mesh.shards), sizes["shards"])
-        sharding = {
-            "mesh.sharding": mesh.sharding,
-            "mesh.reshard_after_forward": True if reshard == 1 else reshard,
-            "accumulate_sync": scenario.get("accumulate_sync", "last"),
-        }
-        changes |= {key: value for key, value in sharding.items() if key not in given}
+        changes |= _carry_sharding(scenario, mesh.shards // spans["shards"], inside["shards"], given)
     with suppress(InputError):  # the method's plan reports why the cluster's settings reject this layout
         changes = keep_global_batch(cluster, changes)
     return changes
+
+
+def _carry_sharding(scenario: Mapping[str, Any], before: int, now: int, given: Collection[str]) -> dict[str, Any]:
+    """Return the settings of how a saved scenario's shards communicate, given the shards per site then and now."""
+    mesh = scenario["mesh"]
+    reshard = mesh.get("reshard_after_forward")
+    if not isinstance(reshard, bool | None):  # the same share of a site keeps a copy of the parameters
+        size = math.gcd(reshard * now // before, now) if reshard < mesh["shards"] else 1
+        reshard = size if size > 1 else True
+    settings = {
+        "mesh.sharding": mesh.get("sharding", "full"),
+        "mesh.reshard_after_forward": reshard,
+        "accumulate_sync": scenario.get("accumulate_sync", "last"),
+    }
+    return {key: value for key, value in settings.items() if key not in given}
 
 
 def _divide_sites(sites: int, spans: Mapping[str, int]) -> dict[str, int]:

@@ -145,7 +145,7 @@ def test_variants_lower_a_fixed_rank_and_try_the_unsharded_form():
 def test_other_bytes_than_the_plans_and_unsupported_methods_are_stated(factor, is_named):
     scaled = {"Sparse": scaled_study._ScaledMethod({}, None, factor), "Huge": None}
     lacking, *notes = scaled_study._describe_differences({}, scaled)
-    assert ("Huge" in lacking, [f"Sparse sends {factor}×" in note for note in notes]) == (True, [True] * is_named)
+    assert ("Huge" in lacking, [f"Sparse {factor}×" in note for note in notes]) == (True, [True] * is_named)
 
 
 def test_the_users_method_borrows_the_rates_of_its_optimizer():

@@ -66,7 +66,7 @@ def test_shards_span_unequal_sites_in_the_order_of_their_gpus(study):
 
 @pytest.mark.parametrize(
     ("reshard", "planned", "sharding"),
-    [(None, None, "gradients"), (False, False, "full"), (4, 8, "full"), (2, 4, "full")],
+    [(None, None, "gradients"), (False, False, "full"), (4, 8, "full"), (2, 4, "full"), (8, True, "full")],
 )
 def test_shards_that_span_sites_keep_how_they_communicate(reshard, planned, sharding):
     study = describe_study(1, 1, 8, 4, sharding=sharding, reshard_after_forward=reshard)
@@ -78,6 +78,9 @@ def test_shards_that_span_sites_keep_how_they_communicate(reshard, planned, shar
 
 def test_a_mesh_that_the_user_has_set_stays():
     assert carry_layout(describe_study(1, 1, 2, 1), build_cluster(2), ["mesh.replicas"]) == {}
+    sharded = build_cluster(2, **{"mesh.replicas": 1})
+    changes = carry_layout(describe_study(1, 1, 2, 1, sharding="optimizer"), sharded, ["mesh.replicas"])
+    assert (changes["mesh.sharding"], "mesh.shards" in changes) == ("optimizer", False)
 
 
 def test_a_network_of_the_users_code_is_not_loaded():
@@ -127,3 +130,4 @@ def test_compressed_shards_keep_their_saving_at_real_size(tmp_path):
     assert [one / planned[0] for one in planned] == pytest.approx([one / studied[0] for one in studied], rel=0.2)
     assert planned[1] < planned[0] / 2 < planned[2] < planned[0]
     assert comparison.setup["GPUs"].startswith("1 replicas x")
+    assert [one.plan_layout.spans for one in comparison.carried_over.values()] == [{"shards": 2}] * 3
