@@ -101,7 +101,7 @@ def _print_ranking(earlier: dict[str, Any], link: str | None) -> bool:
         split = {name: fmean(replayed.columns[name]) for name in STEP_TIME_COLUMNS}
         rows.append(_Row(label, conditions, replayed.step_seconds, split, busy, batch))
     rows.sort(key=lambda row: -row.throughput)
-    closing = f"These rows keep the layouts that were chosen for {earlier['link']}. The full ranking follows."
+    closing = f"These rows assume equal tokens, and keep the layouts of {earlier['link']}. The full ranking follows."
     print_notice("\n".join([*_describe_rows(rows, f" at {link}"), closing]))
     return True
 

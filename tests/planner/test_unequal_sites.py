@@ -210,7 +210,7 @@ def test_a_ranking_leads_with_the_sites_that_beat_both_all_and_one(monkeypatch, 
     without = plan(build(["a100", "a100"], {"wire.grads": "bf16", **subset["settings"]}))
     assert subset["step_seconds"] == pytest.approx(without.step_seconds)
     assert subset["days"] == pytest.approx(without.count_days(1e9))
-    lead, time, options, *_ = capsys.readouterr().out.splitlines()
+    _, lead, time, options, *_ = capsys.readouterr().out.splitlines()
     assert lead.startswith("Fastest: AdamW without site 2 (1xa100)")
     assert describe_time(without, 1e9) in time
     assert "--set mesh.replicas=2" in options
