@@ -202,7 +202,8 @@ def add_other_ranks(candidate: Candidate) -> Iterator[Candidate]:
         study["optimizer.lr"] = round(study["optimizer.lr"] * math.sqrt(optimizer["rank_fraction"] / fraction), 3)
         label = f"{candidate.label} (rank 1/{1 / fraction:g})"
         settings = {**candidate.settings, "optimizer": {**optimizer, "rank_fraction": fraction}}
-        yield replace(candidate, label=label, settings=settings, key=None, study=study, is_other_rank=True)
+        varied = replace(candidate, label=label, settings=settings, study=study)
+        yield replace(varied, key=None, other_ranks=(), is_other_rank=True)
 
 
 def describe_pipeline(scenario: Scenario) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from simdist.planner.ranking import RankedMethod, Ranking
 from simdist.planner.real_size import list_fixed_settings
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, retime_step, scale_slow_links
 from simdist.planner.site_spans import AXES, measure_spans
-from simdist.results.compare.labels import join_labels
+from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.runs.replay.repeated_waves import iter_compute_seconds
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
@@ -241,8 +241,10 @@ def _list_planned_ranks(row: RankedMethod, settings: dict[str, Any]) -> dict[str
 
 
 def _describe_differences(rows: dict[str, RankedMethod], scaled: dict[str, _ScaledMethod | None]) -> list[str]:
-    """Return sentences on the rows that the study lacks, or that send or train differently in it."""
-    notes = []
+    """Return sentences on the ranks that labels omit, and on the rows that the study lacks or changes."""
+    ranked = {label: row.candidate.settings for label, row in rows.items() if row.candidate.other_ranks}
+    fractions = {label: f"1/{1 / settings['optimizer']['rank_fraction']:g}" for label, settings in ranked.items()}
+    notes = [f"The rank of {join_labels(labels)} is {text}." for text, labels in group_by_reason(fractions).items()]
     if missing := [label for label, one in scaled.items() if one is None]:
         notes.append(f"This study lacks {join_labels(missing)}, which the small model does not support.")
     differing = [

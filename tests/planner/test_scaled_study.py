@@ -105,7 +105,8 @@ def test_every_method_sends_the_share_of_its_row(monkeypatch):
     assert small == pytest.approx(large, abs=max(large) / 2)
     assert plans["Muon"].bottleneck_bytes_per_step == 2 * 2 * plans["Muon"].parameters
     differing = [label for label, factor in factors.items() if abs(math.log(factor)) > math.log(BYTES_TOLERANCE)]
-    assert differing == study["scaled_from"]["notes"] == []
+    assert not differing
+    assert [note.endswith("1/4.") for note in study["scaled_from"]["notes"]] == [True]
     for label, row in rows.items():
         assert plans[label].scenario.codecs | {"params": "bf16"} == row.scenario.codecs
 
@@ -157,7 +158,7 @@ def test_the_users_method_borrows_the_rates_of_its_optimizer():
     ("every", "steps", "reaches", "diverged", "words"),
     [
         (10, 999, False, False, "cannot evaluate"),
-        (10, 999, True, False, "more tokens"),
+        (10, 999, True, False, "fewer tokens"),
         (10, 1000, False, False, None),
         (10, 999, False, True, None),
         (1, 10, False, False, None),
@@ -166,7 +167,7 @@ def test_the_users_method_borrows_the_rates_of_its_optimizer():
 def test_few_rounds_are_stated(every, steps, reaches, diverged, words):
     run = SimpleNamespace(scenario={"schedule": {"every": every}}, steps={"step": [steps]}, diverged=diverged)
     sentences = describe_few_rounds([SimpleNamespace(label="Local", runs=[run])], ["Local"] * reaches)
-    assert [words in one and "Local (99)" in one for one in sentences] == [True] * bool(words)
+    assert [words in one and "Local (99 rounds)" in one for one in sentences] == [True] * bool(words)
 
 
 @pytest.mark.parametrize(("note", "is_read"), [("Plain.", True), ("\x1b[2J", False)])
@@ -207,7 +208,7 @@ def test_the_study_and_its_report_at_real_size_share_the_baselines_loss_at_budge
     assert comparison.target.loss == choose_reference(comparison)[0].loss == pytest.approx(sum(losses) / 2)
     text = state_conclusion(replace(comparison, source="RUNS"))
     first, second, *_ = text.splitlines()
-    assert (first, "cannot evaluate" in second, "Local (8)" in second) == ("A note of the plan.", True, True)
+    assert (first, "cannot evaluate" in second, "Local (8 rounds)" in second) == ("A note of the plan.", True, True)
     assert "simdist report RUNS --model 'my model'" in text
 
 
@@ -219,6 +220,10 @@ def test_the_report_at_real_size_plans_the_plans_rank_and_names_what_it_does_not
     expected = plan(build_cluster(SMALL | settings, gpus=1)).bottleneck_bytes_per_step
     assert comparison.choices["Low rank"].slow_link_bytes == expected
     diverged, missed, few, note = comparison.omissions
-    assert ("Wild diverged" in diverged, "Local did not reach" in missed, "Local (8)" in few) == (True, True, True)
+    assert ("Wild diverged" in diverged, "Local did not reach" in missed, "Local (8 rounds)" in few) == (
+        True,
+        True,
+        True,
+    )
     assert all(sentence in comparison.conclusion for sentence in (diverged, missed, few, note))
     assert "equal tokens" in comparison.conclusion.splitlines()[0]

@@ -28,7 +28,7 @@ class ScaledFrom(Settings):
         options: the arguments with which ``simdist report`` plans the same model and cluster.
         methods: by label, the plan's values of the settings that were reduced for the small model, such as a fixed
             rank. ``simdist report --model`` plans these.
-        notes: how the study differs from the plan. Its reports begin with these sentences.
+        notes: the ranks that labels omit, and how the study differs from the plan. Reports begin with these.
     """
 
     options: tuple[_Line, ...] = ()
@@ -55,7 +55,7 @@ def describe_few_rounds(methods: Iterable[Method], reaching: Collection[str]) ->
         if not isinstance(every, int) or every < 2 or any(one.diverged for one in method.runs):
             continue
         if (rounds := int(run.steps["step"][-1]) // every) < FEW_ROUNDS:
-            (reached if method.label in reaching else missed).append(f"{quote_label(method.label)} ({rounds})")
+            (reached if method.label in reaching else missed).append(f"{quote_label(method.label)} ({rounds} rounds)")
     sentences = []
     if missed:
         sentences.append(
@@ -63,7 +63,7 @@ def describe_few_rounds(methods: Iterable[Method], reaching: Collection[str]) ->
             "Train for more steps."
         )
     if reached:
-        sentences.append(f"With few rounds, these may need more tokens than in a long run: {join_words(reached)}.")
+        sentences.append(f"In a long run, these may need relatively fewer tokens: {join_words(reached)}.")
     return sentences
 
 

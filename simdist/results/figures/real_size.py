@@ -16,6 +16,7 @@ from simdist.results.figures.fastest_ranges import shade_ranges
 from simdist.results.figures.footnote import add_footnote
 from simdist.results.figures.style import (
     GRAY,
+    LINE_STYLES,
     ONE_SITE_LINE,
     LineStyle,
     add_legend_above,
@@ -36,8 +37,17 @@ _MAX_SLOWDOWN = 30
 
 
 def assign_choice_styles(comparison: RealSizeComparison) -> dict[str, LineStyle]:
-    """Return the style of each choice across sites."""
-    return line_styles([label for label, choice in comparison.choices.items() if not choice.is_one_site])
+    """Return the style of each choice across sites that is drawn: the fastest anywhere, and then on the own link."""
+    across = [label for label, choice in comparison.choices.items() if not choice.is_one_site]
+
+    def rank(label: str) -> tuple[bool, bool, bool, float]:
+        multiplier = comparison.get_multiplier(label)
+        leads = any(one.labels[0] == label for one in comparison.ranges)
+        [seconds] = interpolate_seconds(comparison.scale_times(label, multiplier.shown), [comparison.bandwidth])
+        return not leads, not multiplier.is_baseline, math.isinf(multiplier.value), seconds
+
+    drawn = sorted(across, key=rank)[: len(LINE_STYLES)]
+    return line_styles([label for label in across if label in drawn])
 
 
 @with_style
@@ -49,7 +59,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     dense = np.union1d(np.geomspace(rates[0], rates[-1], LINE_POINTS), rates)
     entries = []
     lines = []
-    for label in dict.fromkeys([*styles, *comparison.time_curves]):
+    for label in [*styles, *(label for label in comparison.time_curves if comparison.choices[label].is_one_site)]:
         days = interpolate_seconds(comparison.scale_times(label, 1 / SECONDS_PER_DAY), dense)
         multiplier = comparison.get_multiplier(label)
         look = styles[label].keywords() | {"markevery": np.isin(dense, rates)} if label in styles else {**ONE_SITE_LINE}
@@ -81,5 +91,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
         f"measured at {format_count(size)}, planned at {format_count(comparison.parameters)} parameters" if size else ""
     )
     parts = [f"in parentheses: token multipliers {origin}".strip(), summarize_differences(comparison.differences)]
+    if omitted := sum(not choice.is_one_site for choice in comparison.choices.values()) - len(styles):
+        parts.append(f"{omitted} more methods are only in the table")
     add_footnote(axes, "; ".join(filter(None, parts)))
     return figure

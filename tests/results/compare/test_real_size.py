@@ -135,6 +135,14 @@ def test_a_trend_that_could_reverse_the_verdict_prevents_a_winner(method, is_ris
     assert "1.23×" in comparison.conclusion.splitlines()[1]
 
 
+def test_the_figure_of_many_methods_keeps_the_baseline_and_each_winner():
+    lines = {"Base": (50, 0), "Lean": (40, 0), **{f"M{at}": (1 + at, 1e9) for at in range(11)}}
+    multipliers = dict.fromkeys(lines, TokenMultiplier(1.0)) | {"Base": BASELINE}
+    [axes] = plot_real_size(build(lines, multipliers)).axes
+    drawn = [line.get_label() for line in axes.lines if line.get_label() in lines]
+    assert drawn == ["Base", "Lean", *(f"M{at}" for at in range(8))]
+
+
 def test_the_figure_begins_where_a_curve_enters_it():
     [axes] = plot_real_size(build({"A": (1, 1e11)}, {"A": BASELINE}, {"A": 2})).axes
     seconds_at_top = axes.get_ylim()[1] * 86400 / 100  # per step: there are 1,000 tokens in batches of 10
