@@ -152,13 +152,15 @@ def compare_plans(
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
     shared = list_baseline_notes(baseline, [one for one in plans.values() if one.startup is None])
     notes += shared
-    for label, estimate in ((label, plans[label]) for label in methods if label in plans):
-        notes += [f"{label}: {note}" for note in estimate.notes if note not in shared]
+    planned = {label: plans[label] for label in methods if label in plans}
+    for note in dict.fromkeys(note for one in planned.values() for note in one.notes if note not in shared):
+        notes.append(f"{'; '.join(label for label, one in planned.items() if note in one.notes)}: {note}")
+    for label, estimate in planned.items():
         if estimate.startup is not None:
             notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
-    meshes = dict.fromkeys(str(plans[label].scenario.mesh.shape) for label in methods if label in plans)
+    meshes = dict.fromkeys(str(one.scenario.mesh.shape) for one in planned.values())
     setup = {
         "Model": f"{base.name}, {sizes}",
         "GPUs": f"{' or '.join(meshes) or base.mesh.shape}, {describe_devices(base, ' at')}",

@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 import numpy as np
+from matplotlib.artist import Artist
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
@@ -57,7 +58,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     styles = assign_choice_styles(comparison)
     rates = [*next(iter(comparison.choices.values())).step_seconds]
     dense = np.union1d(np.geomspace(rates[0], rates[-1], LINE_POINTS), rates)
-    entries = []
+    entries: list[tuple[Artist, str]] = []
     lines = []
     for label in [*styles, *(label for label in comparison.time_curves if comparison.choices[label].is_one_site)]:
         days = interpolate_seconds(comparison.scale_times(label, 1 / SECONDS_PER_DAY), dense)
@@ -85,13 +86,14 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     set_log_ticks(axes.yaxis, bottom, top, plain_number)
     axes.set_ylabel(wrap_label(f"Planned days for {comparison.model} to {comparison.goal} (log scale)", 42))
     shade_ranges(axes, [replace(one, low=max(one.low, start)) for one in comparison.ranges if one.high > start], styles)
-    add_legend_above(figure, [*entries, (Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), "sensitivity band")])
+    entries.append((Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), "sensitivity band"))
+    if omitted := sum(not choice.is_one_site for choice in comparison.choices.values()) - len(styles):
+        entries.append((Patch(visible=False), f"{omitted} more in the table"))
+    add_legend_above(figure, entries)
     size = comparison.measured_parameters
     origin = (
         f"measured at {format_count(size)}, planned at {format_count(comparison.parameters)} parameters" if size else ""
     )
     parts = [f"in parentheses: token multipliers {origin}".strip(), summarize_differences(comparison.differences)]
-    if omitted := sum(not choice.is_one_site for choice in comparison.choices.values()) - len(styles):
-        parts.append(f"{omitted} more methods are only in the table")
     add_footnote(axes, "; ".join(filter(None, parts)))
     return figure
