@@ -420,7 +420,8 @@ def _has_one_site(ranking: Ranking) -> bool:
 
 def _build_table(ranking: Ranking, tokens: float | None) -> Table:
     optional = ["days"] * (tokens is not None) + ["break-\neven"] * _has_break_even(ranking)
-    numbers = ("step", *["on one\nsite"] * _has_one_site(ranking), *optional, "util.", "slow link\nper step", "memory")
+    optional += ["on one\nsite"] * _has_one_site(ranking)
+    numbers = ("step", *optional, "util.", "slow link\nper step", "memory")
     table = Table(
         Column("method", min_width=12),
         *(Column(title, justify="right", no_wrap=True) for title in numbers),
@@ -438,9 +439,9 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
         table.add_row(
             _name_row(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
-            *[_format_one_site(method)] * _has_one_site(ranking),
             *([] if tokens is None else [format_short(plan.count_days(tokens))]),
             *([] if factor is None else [f"{factor:.2f}x" if factor >= 0.01 else "<0.01x"]),
+            *[_format_one_site(method)] * _has_one_site(ranking),
             f"{plan.utilisation:.1%}",
             round_size(plan.bottleneck_bytes_per_step),
             round_size(plan.memory.reserved()),
@@ -475,11 +476,10 @@ def _describe_target(method: RankedMethod) -> str:
 def _describe_targets(ranking: Ranking) -> list[str]:
     """Return the line that explains the last column, with the highest utilization of the methods that fall short."""
     targets = {method.candidate.label: method.target for method in _list_fitting(ranking) if method.target}
-    short = [f"{label} {target.utilization:.0%}" for label, target in targets.items() if target.value is None]
-    text = f"{ranking.utilization:.0%} util. needs: the mildest interval, rank or accumulation with that utilization."
-    if short:
-        text += f" The most that any value gives: {'; '.join(short)}."
-    return [text] if targets else []
+    short = [f"{target.utilization:.0%} for {label}" for label, target in targets.items() if target.value is None]
+    lines = [f"{ranking.utilization:.0%} util. needs: the least interval or accumulation, or the highest rank, for it."]
+    lines += [f"out of reach: the best utilization at any value is {'; '.join(short)}."] * bool(short)
+    return lines if targets else []
 
 
 def _format_setting(key: str, value: float) -> str:
@@ -557,9 +557,16 @@ def write_ranking_page(
         "given": [CURVE_FACTORS.index(1.0), latencies.index(1.0)],
         "budget": f"{format_count(budget)} {ranking.baseline.counted[1]}",
     }
-    values = {"title": scenario.name, "headline": headline, "notes": notes, "tolerance": TOLERANCE}
+    values = {
+        "title": scenario.name,
+        "headline": headline,
+        "notes": notes,
+        "premise": EQUAL_TOKENS_NOTE,
+        "tolerance": TOLERANCE,
+    }
     notices = [difference.describe("--set") for difference in ranking.differences]
     notices += [f"On your link: {line}" for line in describe_reversals(ranking)]
+    notices += [f"On your link: {headline[0]}"] * bool(ranking.faster_alone)
     write_text_atomically(path, load_template("ranking.html.j2").render(data=data, notices=notices, **values))
 
 

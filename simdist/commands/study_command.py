@@ -31,7 +31,7 @@ def study_command(study: StudySettings, out: Path | None, options: SweepOptions)
         publish = Exporter(options.track, board.warn_once)
         run_study(study, folder, options.parallel, options.ray_address, board=board, publish=publish)
     print(f"Study folder: {folder}\n")
-    print("This study measures the tokens that each method needs on its model; `plan --compare` assumes equal tokens.")
+    print("This study measures the tokens that each method needs on its model; plan --compare assumes equal tokens.")
     target = study.target if isinstance(study.target, float) else None  # the report reads any other from the folder
     trusted = to_plain_data(study, KINDS)
     with show_progress_bars(not options.quiet):

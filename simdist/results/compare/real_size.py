@@ -242,7 +242,7 @@ class RealSizeComparison:
         """A sentence on where each method's tokens come from, which is why a ranking may name another winner."""
         is_given = any(one.source == "given" and not one.is_baseline for one in self.multipliers.values())
         source = "the given multipliers" if is_given else "the tokens that the study measured for each method"
-        return f"These times use {source}; `plan --compare` assumes equal tokens."
+        return f"These times use {source}; plan --compare assumes equal tokens."
 
     @property
     def batch_note(self) -> str:
