@@ -404,6 +404,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.studies.checking": "simdist.studies.validation",
     "simdist.studies.earlier": "simdist.studies.stale_results",
     "simdist.studies.reading": "simdist.studies.loading",
+    "simdist.studies.scaled_study": "simdist.planner.scaled_study",
     "simdist.studies.rehearsing": "simdist.studies.preflight",
     "simdist.studies.stopping": "simdist.studies.early_stopping",
     "simdist.sweep_command": "simdist.commands.sweep_command",

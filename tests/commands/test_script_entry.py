@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from simdist import registry
 from simdist.commands import script_entry
 from simdist.errors import InputError
 from simdist.results.io.run_reader import read_run
@@ -49,7 +48,6 @@ def python(tmp_path, monkeypatch):
     """Run source code as a script in this process and return its exit status."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(script_entry, "run_and_exit", lambda command: command())
-    monkeypatch.setattr(registry, "_script_folders", set())
 
     def run(source, *args):
         file = tmp_path / f"script{len([*tmp_path.glob('*.py')])}.py"
