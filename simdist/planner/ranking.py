@@ -261,7 +261,8 @@ def rank_methods(
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     search = LayoutSearch(base, given, simulators)
-    planner = EqualPlanner(search.plan_shared, simulators, given)
+    own = build_own_candidate(scenario, given)
+    planner = EqualPlanner(search.plan_shared, simulators, scenario, [own.settings])
     rows: list[RankedMethod] = []
     analyses = ForkedBatches[_Analysis]()
     left_out: dict[str, str] = {}
@@ -292,7 +293,7 @@ def rank_methods(
             search.start_shared(vary_scenario(base, candidate.settings))
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
-    for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(scenario, given)):
+    for candidate in (*(one for one in others if not one.is_large_batch), own):
         # While a row searches for its own layout, the others can be analyzed.
         if len(rows) == _FIRST_BATCH or (_needs_search(candidate) and not _needs_search(rows[-1].candidate)):
             load_kernel_ahead(_REPLAYS_PER_PLAN)

@@ -92,8 +92,8 @@ def compare_plans(
         is_pinned = not keep_forms and "shards" in measure_spans(scenario)
         return (pinned_search if is_pinned else free_search).plan_shared(scenario)
 
-    planner = EqualPlanner(search, simulators, given)
-    baseline, _ = planner(base)  # as in a ranking, AdamW's connections are those that all methods get
+    planner = EqualPlanner(search, simulators, base, methods.values())
+    baseline, _ = planner(base)
     bandwidth, _ = find_slow_link(base)
     has_slow_links = bool(plan(base, simulators).bottleneck_bytes_per_step) or base.network.has_own_links
     choices: dict[str, Choice] = {}
