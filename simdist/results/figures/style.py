@@ -159,7 +159,8 @@ def assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
     distinct = len({place % len(LINE_STYLES) for place in indices}) == len(listed)
     styles = line_styles([method.label for method in methods], indices if distinct else ())
     sweep = _sweeps[comparison] = _sweeps[comparison] if comparison in _sweeps else find_sweep(methods)
-    return _order_colors(styles, sweep) if sweep is not None and len(sweep.values) > 2 else styles
+    styles = _order_colors(styles, sweep) if sweep is not None and len(sweep.values) > 2 else styles
+    return {method.label: styles[method.label] for method in comparison.shown}
 
 
 def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[str, LineStyle]:

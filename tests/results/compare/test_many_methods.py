@@ -53,7 +53,7 @@ def test_a_figure_draws_the_baseline_and_the_winners_and_says_so(comparison):
     assert [(one.labels[0], one.high) for one in drawn.ranges] == [
         (one.labels[0], one.high) for one in comparison.ranges
     ]
-    assert assign_styles(drawn) == assign_styles(comparison)
+    assert assign_styles(drawn) == {label: assign_styles(comparison)[label] for label in labels}
     assert len({repr(style) for style in assign_styles(comparison).values()}) == 17
     figure = FIGURE_BUILDERS["time_vs_bandwidth"](comparison)
     assert {line.get_label() for line in figure.figure.axes[0].lines} >= labels
