@@ -15,20 +15,23 @@ from simdist.planner.candidates import BASELINE, build_own_candidate, select_pre
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
+from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_slow_link
 from simdist.planner.setup_text import describe_devices, describe_exchange, describe_network, summarize_cluster
-from simdist.planner.site_selection import plan_best_site
-from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
+from simdist.planner.site_selection import plan_method_alone
+from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
+from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
+from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.assumed_values import list_adaptive_parts
 from simdist.scenario.compression_warnings import can_average_gradients
@@ -70,7 +73,8 @@ def compare_plans(
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
         tokens: the baseline's training tokens.
         aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
-        keep_forms: keep the way in which each optimizer distributes its matrices, because it was set for this cluster.
+        keep_forms: whether the methods were set up for this cluster. Otherwise the plan chooses how each optimizer
+            distributes its matrices, and shards that span sites keep their sharding.
         studied: the run from which each method's multiplier comes, by label.
 
     Raises:
@@ -80,7 +84,15 @@ def compare_plans(
         raise InputError(f"tokens: got {tokens!r}; expected a positive number, such as 20e9")
     base = vary_scenario(override(cluster, select_precision(cluster, given)), BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
-    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, base, methods.values())
+    free_search = LayoutSearch(base, given, simulators)
+    site_size = math.gcd(*map(len, list_sites(base)))
+    pinned_search = LayoutSearch(base, {*given, *SHARDING_KEYS}, simulators, site_size)
+
+    def search(scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
+        is_pinned = not keep_forms and "shards" in measure_spans(scenario)
+        return (pinned_search if is_pinned else free_search).plan_shared(scenario)
+
+    planner = EqualPlanner(search, simulators, base, methods.values())
     baseline, _ = planner(base)
     bandwidth, _ = find_slow_link(base)
     has_slow_links = bool(plan(base, simulators).bottleneck_bytes_per_step) or base.network.has_own_links
@@ -123,10 +135,8 @@ def compare_plans(
             name = f"{label}, one site alone"
             if label in aliases or not has_slow_links:
                 continue
-            uncompressed = {"compression.replicas": None} if scenario.compression.replicas else {}
-            if site := plan_best_site(override(scenario, uncompressed), simulators, planner):
-                chosen = {**candidate.settings, **uncompressed, **site.settings, **site.fit.settings}
-                add_choice(name, label, site.plan, chosen, True)
+            if site := plan_method_alone(scenario, simulators, planner):
+                add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
         except InputError as error:
             left_out[name] = str(error)
 
@@ -142,15 +152,18 @@ def compare_plans(
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
     shared = list_baseline_notes(baseline, [one for one in plans.values() if one.startup is None])
     notes += shared
-    for label, estimate in ((label, plans[label]) for label in methods if label in plans):
-        notes += [f"{label}: {note}" for note in estimate.notes if note not in shared]
+    planned = {label: plans[label] for label in methods if label in plans}
+    for note in dict.fromkeys(note for one in planned.values() for note in one.notes if note not in shared):
+        notes.append(f"{'; '.join(label for label, one in planned.items() if note in one.notes)}: {note}")
+    for label, estimate in planned.items():
         if estimate.startup is not None:
             notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
+    meshes = dict.fromkeys(str(one.scenario.mesh.shape) for one in planned.values())
     setup = {
         "Model": f"{base.name}, {sizes}",
-        "GPUs": f"{base.mesh.shape}, {describe_devices(base, ' at')}",
+        "GPUs": f"{' or '.join(meshes) or base.mesh.shape}, {describe_devices(base, ' at')}",
         "Network": describe_network(base),
         "Default exchange": describe_exchange(base),
         "Default encoding": f"{base.codecs['grads']} gradients and {base.codecs['factors']} factors",
@@ -166,6 +179,9 @@ def compare_plans(
     }
     assumed = {label: parts for label, one in carried.items() if (parts := _list_assumed(plans[label].scenario, one))}
     comparison = replace(comparison, carried_over=carried, assumed_traffic=assumed, caption=summarize_cluster(base))
+    if unplanned := [label for label in methods if label not in choices]:
+        omission = f"Not ranked across sites: {join_labels(unplanned)} could not be planned (see the notes)."
+        comparison = replace(comparison, omissions=[omission])
     return replace(comparison, fixed_settings=fixed_settings, exact=exact, differences=differences, notes=notes)
 
 
@@ -222,7 +238,11 @@ def _carry_over(
     )
     replicas = scenario.mesh.replicas
     in_plan = measure(planned.sent, planned.parameters, replicas, scenario.workers, planned.global_batch, tokens)
-    return CarriedOver(in_study, in_plan, exact)
+    layouts = (
+        Layout(run.scenario.get("mesh", {}), read_spans(run.scenario) or {}),
+        Layout(scenario.mesh.model_dump(), measure_spans(scenario)),
+    )
+    return CarriedOver(in_study, in_plan, exact, *layouts)
 
 
 def reset_form(scenario: Scenario) -> dict[str, str]:
