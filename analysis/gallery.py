@@ -1,4 +1,4 @@
-"""Draw the figures of the README and the example results: python -m analysis.gallery (20 CPU minutes)."""
+"""Draw the figures of the example results: python -m analysis.gallery (20 CPU minutes)."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import simdist
 from analysis.attacker_share import report_accuracy
-from scenarios.bandwidth_vs_convergence import NETWORKS
+from scenarios.encoded_optimizers import NETWORKS
 from scenarios.federated_uplink import UPLOADS
 
 ROOT = Path(__file__).parents[1]
 #: a scenario with a ``sweep()``, and the figure that answers its question
 SHOWN = {
-    "bandwidth_vs_convergence": "time_vs_bandwidth",
+    "encoded_optimizers": "time_vs_bandwidth",
     "local_steps": "loss_vs_time",
     "wan_regions": "time_split",
     "robust": "loss_vs_steps",
@@ -24,7 +24,7 @@ SHOWN = {
     "fedimpro": "loss_vs_steps",
 }
 #: the rates at which a scenario is retimed for its figure
-BANDWIDTHS = {"bandwidth_vs_convergence": NETWORKS["network.bandwidth"], "federated_uplink": UPLOADS}
+BANDWIDTHS = {"encoded_optimizers": NETWORKS["network.bandwidth"], "federated_uplink": UPLOADS}
 
 
 def main() -> None:

@@ -4,12 +4,14 @@
     python scenarios/bandwidth_vs_convergence.py --set steps=20 --engine inline --out runs/short-demo
 
 Two sites of four workers train a language model. Parameters are sharded within a site (fast links) and replicated
-across sites (one slow link). Each optimizer trains once, with the cheapest encoding that keeps its loss, and each run
-is retimed at ten slow-link bandwidths. This is one seed. docs/findings/encodings.md describes the tuning.
+across sites (one slow link). Each method trains once and sends 16 bits per value, and each run is retimed at ten
+slow-link bandwidths. The report also plans the methods for a 1B model on H100s. This is one seed.
 """
 
 from pathlib import Path
 from typing import Any
+
+import yaml
 
 import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
@@ -20,6 +22,8 @@ from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 OUT = "runs/bandwidth_vs_convergence"
+#: The most runs that train at a time.
+PARALLEL = 3
 #: Bandwidths of the slow link between the sites.
 NETWORKS = {
     "network.bandwidth": [
@@ -44,15 +48,10 @@ MULOCO = {
     "optimizer.auxiliary.lr": 0.04,
     "schedule": {"name": "muloco", "every": 5, "outer": {"lr": 0.8, "momentum": 0.6}, "compression": None},
 }
-#: The codecs that every method was offered for the slow link, by bits per value. Without one, `wire` sends 16 bits.
-CODECS = {
-    1: "sign",
-    2: "minmax(bits=2, bucket=128)",
-    4: "int4(bucket=64, rounding=nearest, scale_format=bf16)",
-    8: "int8(bucket=64, rounding=nearest, scale_format=bf16)",
-}
-#: Each run's method and bits, from analysis/findings/encodings/trials.csv. The first, highest loss is the target.
-RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("MuLoCo", 2)]
+#: Orth-Dion at half of the rank.
+HALF_RANK = {"optimizer": BEST["Orth-Dion (momentum)"], "optimizer.rank_fraction": 1 / 8, "optimizer.lr": 0.17}
+#: Two sites of eight H100s in one region, at a batch of a million tokens.
+REAL_SIZE = {"model": "llama3.2-1b", "link": "10Gbit/s,1ms", "accumulate": 8, "tokens": 20e9}
 
 
 def scenario(validation_batches: int = 64) -> Scenario:
@@ -74,37 +73,32 @@ def scenario(validation_batches: int = 64) -> Scenario:
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
         overlap=Dataflow(buckets="auto"),
-        engine=EngineSettings(name="ray", block="stacked"),
+        # An actor that holds all eight workers waits for no peer, so two runs at a time beat two actors per run.
+        engine=EngineSettings(name="ray", block="stacked", actors=1),
         evaluation=EvaluationSettings(every=20),
         diagnostics=simdist.DiagnosticsSettings(every=24),
     )
 
 
-def build_method(method: str, bits: int) -> dict[str, Any]:
-    """Return a run's overrides. Below 16 bits, all that crosses the slow link is encoded, with error feedback."""
-    changes: dict[str, Any] = {"optimizer": BEST[method]} if method in BEST else dict(MULOCO)
-    if bits in CODECS:
-        changes["compression.replicas"] = {"name": "error_feedback", "codec": CODECS[bits]}
-        if isinstance(changes["optimizer"], Dion | OrthDion):
-            changes["optimizer.factor_codec"] = CODECS[bits]
-    return changes
-
-
 def sweep() -> Sweep:
-    methods = {}
-    for method, bits in RUNS:
-        name = method.removesuffix(" (momentum)")  # so that the label fits into the figure
-        methods[f"{bits}-bit {name}"] = build_method(method, bits)
+    methods = {  # the first method's final loss is the target
+        "AdamW": {"optimizer": BEST["AdamW"]},
+        "Muon": {"optimizer": BEST["Muon"]},
+        "Dion d/4": {"optimizer": BEST["Dion"]},
+        "Orth-Dion d/4": {"optimizer": BEST["Orth-Dion (momentum)"]},
+        "Orth-Dion d/8": HALF_RANK,
+        "MuLoCo": MULOCO,
+    }
     # Validating on all 64 batches, as the tuning did, would add a tenth to the training time.
-    return Sweep(name="bandwidth-vs-convergence", base=scenario(validation_batches=16), methods=methods)
+    base = scenario(validation_batches=16)
+    return Sweep.model_validate({"name": base.name, "base": base, "methods": methods, "at_size": REAL_SIZE})
 
 
 def choose_folder() -> str:
-    """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, whose runs have other settings."""
-    former_runs = ("AdamW", "16-bit-Muon")
-    free = (folder for folder in (OUT, f"{OUT}_encoded") if not any(Path(folder, run).exists() for run in former_runs))
-    return next(free, f"{OUT}_0.7")
+    """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, which has other runs."""
+    file = Path(OUT, "sweep.yaml")
+    return OUT if not file.exists() or "at_size" in yaml.safe_load(file.read_text("utf-8")) else f"{OUT}_ranks"
 
 
 if __name__ == "__main__":
-    simdist.main(out=choose_folder(), retime=NETWORKS, report=True)
+    simdist.main(out=choose_folder(), retime=NETWORKS, report=True, parallel=PARALLEL)

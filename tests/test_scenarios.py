@@ -40,6 +40,7 @@ SMALLER: dict[str, list[str]] = {
     "async_straggler": SMALL_GPT,
     "bandwidth_vs_convergence": SMALL_GPT,
     "codecs_study": SMALL_GPT,
+    "encoded_optimizers": SMALL_GPT,
     "compression_at_scale": [
         *("workload.width=16", "workload.depth=1", "workload.heads=2", "workload.kv_heads=1", "workload.hidden=16"),
         *("workload.vocabulary=256", "workload.context=16", "mesh.replicas=2", "mesh.shards=2"),
@@ -155,7 +156,7 @@ def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> 
     simdist("sweep", file, "--quiet", "--out", tmp_path / "sweep", *[f"--set={change}" for change in changes])
     folders = [folder for folder in (tmp_path / "sweep").iterdir() if folder.is_dir()]
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in folders]
-    assert len({summary["ledger_sha256"] for summary in summaries}) == len(folders) == 5
+    assert len({summary["ledger_sha256"] for summary in summaries}) == len(folders) == 6
     assert {summary["status"] for summary in summaries} == {"done"}
     names = {load_scenario(str(folder)).optimizer.name for folder in folders}
     assert names == {"grouped_adamw", "muon", "dion", "orth_dion"}

@@ -31,6 +31,7 @@ from simdist.schedules import Job
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.rungs import expand_rungs
+from simdist.studies.second_size import build_cluster
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
 from simdist.units import format_size
@@ -190,6 +191,8 @@ def _check_job(scenario: Scenario, task: Task | None = None) -> Job:
 def check_sweep(sweep: Sweep) -> str:
     """Validate every configuration of a sweep, and return the sweep as YAML with the configurations as comments."""
     sweep_points = expand_sweep(sweep)
+    if sweep.at_size is not None:
+        build_cluster(sweep.at_size)
     lines, checked = [], []
     for point in sweep_points:
         try:

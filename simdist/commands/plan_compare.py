@@ -54,6 +54,7 @@ from simdist.planner.ranking import (
 )
 from simdist.planner.remedies import MIN_SPEEDUP
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, find_slowest_rate
+from simdist.planner.setup_text import describe_taken_buckets
 from simdist.planner.site_selection import has_unequal_sites
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.conditions import summarize_differences
@@ -198,6 +199,8 @@ def _list_details(ranking: Ranking, crossover: Crossover | None) -> list[str]:
     if _has_one_site(ranking):
         lines.append("on one site: the method's step there at the same batch, without compression between replicas.")
     lines += _describe_targets(ranking)
+    if buckets := describe_taken_buckets({method.candidate.label: method.plan for method in ranking.methods}):
+        lines.append(f"overlap.buckets=auto took {buckets}.")
     lines += [*_describe_crossover(ranking, crossover), *_list_published_losses(ranking), *_list_notes(ranking)]
     return [*lines, *list_measurement_advice([ranking.scenario])]
 

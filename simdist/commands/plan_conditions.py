@@ -15,7 +15,7 @@ def describe_conditions(ranking: Ranking, tokens: float | None) -> list[str]:
     lines = [*_describe_startup(ranking, tokens), *(difference.describe("--set") for difference in ranking.differences)]
     if any(CONNECTIONS_KEY in method.settings for method in ranking.rivals):
         lines.append(
-            f"For equal connections, every row has as many TCP windows as AdamW's buckets ({CONNECTIONS_KEY}); "
+            f"For equal connections, every row has as many TCP windows as the one with the most ({CONNECTIONS_KEY}); "
             f"--set {CONNECTIONS_KEY}=1 prevents that."
         )
     return lines

@@ -9,7 +9,7 @@ from typing import Any
 from simdist.commands.plan_command import calibrate_command, resolve_plan_scenarios
 from simdist.commands.report_command import print_notes, select_tables, show_tables, split_keys, write_csv
 from simdist.machine.terminal import wrap
-from simdist.planner.recording_cache import caching_recordings
+from simdist.planner.cache_entries import caching_recordings
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.figures.print_width import parse_figure_width

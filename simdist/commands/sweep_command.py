@@ -10,7 +10,9 @@ from rich.console import Console
 
 from simdist.commands.options import SweepOptions
 from simdist.commands.output import format_optional
+from simdist.commands.sweep_preview import PREVIEW, SweepPreview
 from simdist.errors import InputError, RunError
+from simdist.files.remote import is_url
 from simdist.machine.progress_bars import show_progress_bars
 from simdist.machine.terminal import get_width, print_notice, wrap
 from simdist.results.io.run_reader import read_run
@@ -26,6 +28,7 @@ from simdist.runs.sweep.naming import LABEL, label_differences, shorten_keys
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.runs.sweep.runner import PointOutcome
 from simdist.scenario import Sweep
+from simdist.studies.second_size import build_cluster
 from simdist.tracking.exporter import Exporter
 from simdist.units import format_size, format_time
 
@@ -47,6 +50,8 @@ def sweep_command(
     points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
     networks = count_networks(scenarios, retime)
+    if sweep.at_size is not None:
+        build_cluster(sweep.at_size)  # fail before training
     out = out if out is not None else str(Path("runs") / sweep.name)
     with open_output(out, "sweep", print_notice) as place:
         with (
@@ -55,9 +60,12 @@ def sweep_command(
         ):
             export = Exporter(options.track, board.warn_once)
 
+            preview = SweepPreview(scenarios, retime if report and not is_url(out) else {}, board.print_line)
+
             def publish(path: Path) -> None:
                 export(path)
                 place.publish(path)
+                preview.add(path)
 
             if report:
                 engines = ", ".join(dict.fromkeys(scenario.engine.name for scenario in scenarios))
@@ -94,6 +102,7 @@ def sweep_command(
             data = report_command(
                 [place.local_folder], None, shown=place.display, verbose=options.verbose, trusted=trusted, retime=retime
             )
+            (place.local_folder / PREVIEW).unlink(missing_ok=True)
             return {**data, **result}
     return result
 

@@ -11,8 +11,9 @@ import hashlib
 import json
 import os
 import zlib
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
@@ -30,10 +31,27 @@ T = TypeVar("T")
 #: Beyond this size, the least recently used entries are deleted.
 MAX_BYTES = 32 << 20
 
+_is_caching = ContextVar("is_caching", default=False)
+
 
 def is_cache_enabled() -> bool:
     """Return whether the user has left the cache on."""
     return os.environ.get("SIMDIST_PLAN_CACHE") != "0"
+
+
+@contextmanager
+def caching_recordings(enabled: bool = True) -> Iterator[None]:
+    """Use the cache within the block, unless ``SIMDIST_PLAN_CACHE`` is 0. No user's code may have changed simdist's."""
+    token = _is_caching.set(enabled and is_cache_enabled())
+    try:
+        yield
+    finally:
+        _is_caching.reset(token)
+
+
+def is_caching() -> bool:
+    """Return whether :func:`caching_recordings` has turned the cache on."""
+    return _is_caching.get()
 
 
 def build_key(*inputs: object) -> str:

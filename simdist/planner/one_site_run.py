@@ -12,6 +12,7 @@ from simdist.planner.core import build_meta_task
 from simdist.planner.whole_run import plan_whole_run
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.runs.one_site import build_one_site_overrides
+from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
@@ -35,9 +36,14 @@ def is_exact(scenario: Scenario) -> bool:
     )
 
 
+def plan_one_site(scenario: Scenario) -> OneSiteTimes:
+    """Return the times of :func:`record_one_site`."""
+    return record_one_site(scenario).simulate()
+
+
 @disable_full_gc()
 @preserve_user_state()
-def plan_one_site(scenario: Scenario) -> OneSiteTimes:
+def record_one_site(scenario: Scenario) -> OneSitePlan:
     """Plan all steps of a scenario on one of its sites, at the same global batch.
 
     Each worker takes a larger micro-batch if that fits in memory, and otherwise more micro-batches.
@@ -60,8 +66,7 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
         if recorded.bottleneck_bytes_per_step:
             raise InputError("the links within a site are slow links too")
         if recorded.memory.fits():
-            seconds = steps.simulate_times(alone)[0]["simulated_seconds"]
-            return OneSiteTimes(alone.workers, seconds, alone, steps.estimate_ends)
+            return OneSitePlan(steps, alone)
     raise InputError(
         f"the run does not fit one site, where it needs {format_size(recorded.memory.reserved())} per worker"
     )

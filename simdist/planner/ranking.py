@@ -143,6 +143,7 @@ class RankedMethod:
             "step_seconds_range": list(self.plan.step_range),
             "days": None if tokens is None else self.plan.count_days(tokens),
             "startup": self.plan.startup and self.plan.startup.to_dict(),
+            **self.plan.bucket_summary,
             "workers": self.plan.scenario.workers,
             "global_batch": self.plan.global_batch,
             "break_even_token_factor": self.break_even_token_factor,

@@ -20,10 +20,17 @@ from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
-from simdist.planner.retiming import find_slow_link
-from simdist.planner.setup_text import describe_devices, describe_exchange, describe_network, summarize_cluster
+from simdist.planner.retiming import find_one_way_latency, find_slow_link
+from simdist.planner.setup_text import (
+    describe_devices,
+    describe_exchange,
+    describe_network,
+    describe_taken_buckets,
+    summarize_cluster,
+)
 from simdist.planner.site_selection import plan_method_alone
 from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
+from simdist.planner.step_surface import fit_step_surface
 from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
@@ -64,6 +71,7 @@ def compare_plans(
     aliases: Mapping[str, str] = {},
     keep_forms: bool = False,
     studied: Mapping[str, StudiedRun] = {},
+    maps_links: bool = False,
 ) -> RealSizeComparison:
     """Plan each method on all sites, and on one site at the same global batch and multiplier.
 
@@ -76,6 +84,7 @@ def compare_plans(
         keep_forms: whether the methods were set up for this cluster. Otherwise the plan chooses how each optimizer
             distributes its matrices, and shards that span sites keep their sharding.
         studied: the run from which each method's multiplier comes, by label.
+        maps_links: whether to add :attr:`RealSizeComparison.surfaces`.
 
     Raises:
         InputError: if no method that reaches the baseline's loss can be planned in the GPUs' memory.
@@ -166,6 +175,7 @@ def compare_plans(
         "GPUs": f"{' or '.join(meshes) or base.mesh.shape}, {describe_devices(base, ' at')}",
         "Network": describe_network(base),
         "Default exchange": describe_exchange(base),
+        **({"Buckets": buckets} if (buckets := describe_taken_buckets(planned)) else {}),
         "Default encoding": f"{base.codecs['grads']} gradients and {base.codecs['factors']} factors",
     }
     comparison = RealSizeComparison(
@@ -179,6 +189,8 @@ def compare_plans(
     }
     assumed = {label: parts for label, one in carried.items() if (parts := _list_assumed(plans[label].scenario, one))}
     comparison = replace(comparison, carried_over=carried, assumed_traffic=assumed, caption=summarize_cluster(base))
+    surfaces = {label: fit_step_surface(estimate) for label, estimate in planned.items() if maps_links}
+    comparison = replace(comparison, latency=find_one_way_latency(base), surfaces=surfaces)
     if unplanned := [label for label in methods if label not in choices]:
         omission = f"Not ranked across sites: {join_labels(unplanned)} could not be planned (see the notes)."
         comparison = replace(comparison, omissions=[omission])

@@ -6,14 +6,12 @@ A dry run does not depend on the network, so a question about another link finds
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Any
 
 from simdist.planner.cache_entries import (
     build_key,
-    is_cache_enabled,
+    is_caching,
     parse_steps,
     read_entry,
     serialize_steps,
@@ -29,18 +27,6 @@ from simdist.workloads.decoder import Decoder
 
 #: Sections that only a replay reads.
 _TIMING_SECTIONS = {"network", "overlap"}
-
-_is_enabled = ContextVar("is_enabled", default=False)
-
-
-@contextmanager
-def caching_recordings(enabled: bool = True) -> Iterator[None]:
-    """Use the cache within the block, unless ``SIMDIST_PLAN_CACHE`` is 0. No user's code may have changed simdist's."""
-    token = _is_enabled.set(enabled and is_cache_enabled())
-    try:
-        yield
-    finally:
-        _is_enabled.reset(token)
 
 
 def load_or_record(scenario: Scenario, record: Callable[[], StepEstimates]) -> StepEstimates:
@@ -74,7 +60,7 @@ def normalize_steps(scenario: Scenario) -> Scenario:
 
 def find_recording_key(scenario: Scenario) -> str | None:
     """Return the key of a dry run, or None if the cache is off or the run reads files or code from outside simdist."""
-    if not _is_enabled.get() or type(scenario.workload) is not Decoder:
+    if not is_caching() or type(scenario.workload) is not Decoder:
         return None
     if not all(map(is_built_in, iter_settings(scenario))):
         return None

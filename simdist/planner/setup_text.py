@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.route_latency import count_latencies, format_latency
+from simdist.planner.core import RunEstimate
+from simdist.results.compare.labels import group_by_reason, join_labels
+from simdist.results.io.taken_buckets import describe_buckets
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings
@@ -20,6 +25,12 @@ def summarize_cluster(scenario: Scenario) -> str:
         return text
     latency = float(f"{measure_longest_latency(scenario.network, scenario.workers):.2g}")
     return f"{text} at {sites} sites, {format_time(latency)} apart"
+
+
+def describe_taken_buckets(plans: Mapping[str, RunEstimate]) -> str:
+    """Return the numbers that ``overlap.buckets: auto`` took on the plans' own link; empty if it took none."""
+    taken = {label: text for label, one in plans.items() if (text := describe_buckets(one.bucket_summary))}
+    return "; ".join(f"{text} for {join_labels(labels)}" for text, labels in group_by_reason(taken).items())
 
 
 def describe_devices(scenario: Scenario, separator: str) -> str:

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.registry import MAIN, get_cell_source
-from simdist.runs.dependency_hash import is_user_namespace
 
 _REFERENCE = re.compile(r"(?P<source>.+?\.py|[\w.]+):(?P<name>\w+)")
 
@@ -45,6 +44,8 @@ def hash_user_code(scenario: Mapping[str, Any]) -> dict[str, str]:
     Args:
         scenario: the scenario as plain data.
     """
+    from simdist.runs.dependency_hash import is_user_namespace  # loads torch, which reports do not need
+
     hashes = {}
     for reference in find_references(scenario):
         namespace = getattr(sys.modules.get(reference.source), "__dict__", {})

@@ -31,6 +31,7 @@ from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName as FolderName
 from simdist.scenario.names import Label as Label
 from simdist.scenario.privacy import NOISE, PrivacySettings
+from simdist.scenario.real_size_settings import RealSizeSettings
 from simdist.scenario.sections import (
     ATTACK,
     COMPRESSION,
@@ -271,9 +272,10 @@ class Sweep(Settings):
         name: part of the output folder's name.
         global_batch: the examples per step of all workers together. If set, it determines each run's
             ``workload.batch``, so that runs on different meshes train on the same data.
+        at_size: a real model and cluster, on which every report also plans the methods (docs/real_size.md).
     """
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"global_batch"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"global_batch", "at_size"})
 
     name: FolderName = "sweep"
     base: Scenario
@@ -281,6 +283,7 @@ class Sweep(Settings):
     over: dict[str, list[Any]] = Field(default_factory=dict)
     fixed: dict[str, Any] = Field(default_factory=dict)
     global_batch: PositiveInt | None = None
+    at_size: RealSizeSettings | None = None
 
     _upgrade = model_validator(mode="before")(pin_sweep_behavior)
 

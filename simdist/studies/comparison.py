@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
+from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.progress_bars import track
 from simdist.named_config import to_plain_data
@@ -26,11 +28,14 @@ from simdist.runs.retime.alternatives import list_alternatives
 from simdist.runs.retime.bucket_costs import note_costly_buckets
 from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import read_shown_config
-from simdist.runs.retime.link_map import add_link_map
+from simdist.runs.retime.link_map import map_links
+from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.retime.report_bottlenecks import add_bottlenecks
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
+from simdist.studies.report_cache import LINK_MAP, ONE_SITE, load_or_compute
+from simdist.studies.second_size import start_second_size
 
 #: the most points of a requested grid, other than the first, under which the conclusion is tested
 MAX_REQUESTED_ALTERNATIVES = 6
@@ -61,9 +66,12 @@ def build_comparison(
             If it varies more than the bandwidth, one point gives the times, and the others are alternatives.
         requested: the same as the folders of retimings, if there is no grid.
         given: the keys of that request. Like those of ``retime`` and ``by``, they are not changed for equal conditions.
-        explained: whether to find the bottlenecks, and test the conclusion under other assumptions and links.
+        explained: whether to find the bottlenecks, and test the conclusion under other assumptions, on other
+            links and at a sweep's ``at_size``.
     """
     kept = {*given, *retime, *(by or ())}
+    #: By the runs of a race, its comparisons under the other points of the request.
+    requests: dict[tuple[Run, ...], list[Callable[[], Comparison]]] = {}
 
     def compare_race(runs: Sequence[Run], roots: Sequence[Path]) -> Comparison:
         """Compare ``runs``, which lie below ``roots``, in one race."""
@@ -75,21 +83,8 @@ def build_comparison(
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
         comparison = note_costly_buckets(add_folder_context(compare_retimings(first), roots))
-        if not explained:
-            return comparison
-        if count_choices(comparison) < 2:
-            return add_bottlenecks(comparison)
-        tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
-        asked = [_describe_requested(comparison, other) for other in tested]
-        if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
-            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
-            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
-        usual = [
-            one
-            for one in list_alternatives(comparison)
-            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
-        ]
-        return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+        requests[tuple(comparison.runs)] = [partial(compare_retimings, folders) for folders in others]
+        return comparison
 
     def refine_size(size: Comparison) -> Comparison:
         """Simulate what the comparison on one number of workers does not inherit from the races."""
@@ -99,13 +94,59 @@ def build_comparison(
         return refine_crossovers(size, simulator)
 
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
+        add_second_size = start_second_size(paths, target, by, bool(trusted)) if explained else None
         whole = compare_by_rung(paths, by, compare_race)
+        if add_second_size is not None:
+            add_link_map = start_link_map(whole)
+            if rungs := {rung: _explain(race, requests[tuple(race.runs)]) for rung, race in whole.rungs.items()}:
+                largest = [*rungs.values()][-1]
+                whole = replace(largest, rungs=rungs, unfinished=whole.unfinished, by_workers=whole.by_workers)
+            else:
+                whole = _explain(whole, requests[tuple(whole.runs)])
+            whole = add_second_size(add_link_map(whole))
         by_workers = {
             title: {workers: refine_size(size) for workers, size in sizes.items()}
             for title, sizes in whole.by_workers.items()
         }
-        whole = add_link_map(whole) if explained else whole
     return replace(whole, by_workers=by_workers) if by_workers else whole
+
+
+def start_link_map(comparison: Comparison) -> Callable[[Comparison], Comparison]:
+    """Start simulating other links on another core, if several choices compete.
+
+    Returns:
+        A function that adds their times to the comparison, or else the reason why there are none.
+    """
+    if comparison.lacks_losses or count_choices(comparison) < 2:
+        return lambda completed: completed
+
+    def load() -> dict[str, Any]:
+        labels = [(method.label, len(method.runs)) for method in comparison.shown]
+        inputs = [labels, repr(comparison.target), comparison.timings.common]
+        compute = partial(map_links, comparison)
+        try:
+            return {"link_map": load_or_compute(LINK_MAP, comparison.shown_runs, inputs, compute)}
+        except SimdistError as error:
+            return {"link_obstacle": str(error).partition(";")[0]}
+
+    wait = start_forked(load)
+    return lambda completed: replace(completed, **wait())
+
+
+def _explain(comparison: Comparison, requested: Sequence[Callable[[], Comparison]]) -> Comparison:
+    """Add the bottlenecks, and the conclusion under the other requested settings and the usual other assumptions."""
+    if count_choices(comparison) < 2:
+        return add_bottlenecks(comparison)
+    asked = [_describe_requested(comparison, compare()) for compare in requested[:MAX_REQUESTED_ALTERNATIVES]]
+    if omitted := len(requested[MAX_REQUESTED_ALTERNATIVES:]):
+        obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+        asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+    usual = [
+        one
+        for one in list_alternatives(comparison)
+        if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+    ]
+    return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
 
 
 def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:
@@ -143,10 +184,6 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
     runs = {label: run for label, run in comparison.first_runs.items() if slow.get(label) and _can_leave_sites(run)}
     if not runs:
         return comparison
-    from simdist.launcher.driver.one_site import simulate_one_site
-    from simdist.planner.one_site_run import plan_one_site  # loads torch
-    from simdist.scenario import Scenario
-
     alone = {}
     obstacles = {}
     # Also those that miss the target, because the page offers easier ones.
@@ -154,6 +191,8 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
         try:
             settings = override(simulator.read_settings(run), {"network.bandwidth": comparison.timings.common[-1]})
             if run.launched:
+                from simdist.launcher.driver.one_site import simulate_one_site  # loads torch
+
                 if times := simulate_one_site(run, settings):
                     alone[label] = times
                 continue
@@ -161,14 +200,22 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
                 raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
                 raise InputError("reports load no model's code or files")
-            # One site needs no compression between replicas, so a user's compressor need not be loaded.
-            compression = {**(run.saved.get("compression") or {}), "replicas": None}
-            scenario = Scenario.from_dict({**run.saved, "compression": compression})
-            alone[label] = plan_one_site(override(scenario, {key: getattr(settings, key) for key in TIMING_SECTIONS}))
+            record = partial(_record_alone, run, settings)
+            alone[label] = load_or_compute(ONE_SITE, [run], settings.network.bandwidth, record).simulate()
         except SimdistError as error:
             obstacles[label] = str(error).partition(";")[0]
     # A method without slow-link bytes already is a run on one site.
     return replace(comparison, alone=alone, one_site_obstacles=obstacles if all(slow.values()) else None)
+
+
+def _record_alone(run: Run, settings: Conditions) -> OneSitePlan:
+    from simdist.planner.one_site_run import record_one_site  # loads torch
+    from simdist.scenario import Scenario
+
+    # One site needs no compression between replicas, so a user's compressor need not be loaded.
+    compression = {**(run.saved.get("compression") or {}), "replicas": None}
+    scenario = Scenario.from_dict({**run.saved, "compression": compression})
+    return record_one_site(override(scenario, {key: getattr(settings, key) for key in TIMING_SECTIONS}))
 
 
 def _can_leave_sites(run: Run) -> bool:

@@ -105,7 +105,12 @@ def compare_folders_at_size(
 
 
 def compare_at_size(
-    study: Comparison, cluster: Scenario, given: Mapping[str, Any], tokens: float | None = None, trusted: bool = False
+    study: Comparison,
+    cluster: Scenario,
+    given: Mapping[str, Any],
+    tokens: float | None = None,
+    trusted: bool = False,
+    maps_links: bool = False,
 ) -> RealSizeComparison:
     """Plan each plotted method of a study with its own settings, and weigh its time by its token multiplier.
 
@@ -114,6 +119,7 @@ def compare_at_size(
         given: the overrides of ``cluster`` that the user has set.
         tokens: the baseline's training tokens at real size.
         trusted: whether to import the classes that the runs name. Their models and data are never loaded.
+        maps_links: whether to simulate other links instead of a larger batch.
 
     Raises:
         InputError: if the multipliers cannot be measured, ``given`` would change a method, a method needs code that
@@ -144,8 +150,10 @@ def compare_at_size(
             with suppress(InputError):
                 vary_scenario(cluster, changes)
     with guard():
-        comparison = compare_plans(cluster, methods, multipliers, given, tokens, studied=_list_studied(rung))
-        comparison = add_larger_batch(comparison, cluster, methods, given)
+        studied = _list_studied(rung)
+        comparison = compare_plans(cluster, methods, multipliers, given, tokens, studied=studied, maps_links=maps_links)
+        if not maps_links:
+            comparison = add_larger_batch(comparison, cluster, methods, given)
     # A rank that was scaled along with the model is covered by the compression ratio.
     fixed = {label: texts for label, texts in comparison.fixed_settings.items() if label not in scaled_from.methods}
     comparison = replace(comparison, fixed_settings=fixed)

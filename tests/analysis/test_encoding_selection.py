@@ -11,7 +11,7 @@ from analysis.findings.encodings.__main__ import TRIALS, measure_loss
 from analysis.findings.encodings.design import Trial
 from analysis.findings.encodings.muloco.tuning import tune_muloco
 from scenarios import bandwidth_vs_convergence as demo
-from simdist.runs.sweep.runner import expand_sweep
+from scenarios import encoded_optimizers
 from simdist.scenario.overrides import override
 from tests.pages.test_measured_settings import read_table
 
@@ -41,7 +41,7 @@ def test_cheapest_encoding_within_the_tolerance_is_retuned():
 
 
 def test_demo_trains_what_the_trials_select():
-    assert select_runs() == [Trial(method, bits, lr_factor=1.0) for method, bits in demo.RUNS]
+    assert select_runs() == [Trial(method, bits, lr_factor=1.0) for method, bits in encoded_optimizers.RUNS]
 
 
 def test_demo_gives_muloco_its_tuned_settings():
@@ -50,7 +50,7 @@ def test_demo_gives_muloco_its_tuned_settings():
 
 
 def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
-    baseline, *others = (measure_loss(TRIALS, Trial(*run)) for run in demo.RUNS)
+    baseline, *others = (measure_loss(TRIALS, Trial(*run)) for run in encoded_optimizers.RUNS)
     assert baseline > max(others) + 5 * design.TOLERANCE
 
 
@@ -63,34 +63,39 @@ def test_page_lists_the_losses_of_the_trials():
         assert cells == [f"{losses[trial]:.3f}" if trial in losses else "not run" for trial in trials]
 
 
-@pytest.mark.parametrize("method", demo.BEST)
+@pytest.mark.parametrize("method", encoded_optimizers.BEST)
 def test_one_codec_encodes_all_that_crosses_the_slow_link(method):
     scenario = design.build_scenario(Trial(method, 4, 1.5))
-    codec = demo.CODECS[4]
+    codec = encoded_optimizers.CODECS[4]
     assert scenario.compression.replicas.codec == codec
     assert getattr(scenario.optimizer, "factor_codec", codec) == codec
-    tuned = demo.BEST[method]
+    tuned = encoded_optimizers.BEST[method]
     assert scenario.optimizer.lr == pytest.approx(1.5 * tuned.lr)
     assert scenario.optimizer.weight_decay == pytest.approx(tuned.weight_decay / 1.5, rel=0.005)
+
+
+def test_the_demo_has_the_same_job_and_hyperparameters():
+    free = {"name": "job", "engine": {}}
+    assert override(demo.scenario(), free) == override(encoded_optimizers.scenario(), free)
+    assert demo.BEST == encoded_optimizers.BEST
+    assert demo.MULOCO == encoded_optimizers.MULOCO
 
 
 def test_demo_trains_into_another_folder_beside_an_older_demo(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert demo.choose_folder() == demo.OUT
-    for point in expand_sweep(demo.sweep()):
-        Path(demo.OUT, point.name).mkdir(parents=True)
+    Path(demo.OUT).mkdir(parents=True)
+    Path(demo.OUT, "sweep.yaml").write_text(demo.sweep().to_yaml())
     assert demo.choose_folder() == demo.OUT
-    Path(demo.OUT, "AdamW").mkdir()
-    assert Path(demo.choose_folder()) == Path("runs/bandwidth_vs_convergence_encoded")
-    Path(demo.choose_folder(), "16-bit-Muon").mkdir(parents=True)
-    assert Path(demo.choose_folder()) == Path("runs/bandwidth_vs_convergence_0.7")
+    Path(demo.OUT, "sweep.yaml").write_text(encoded_optimizers.sweep().to_yaml())
+    assert demo.choose_folder() == "runs/bandwidth_vs_convergence_ranks"
 
 
 @pytest.mark.slow
 def test_trial_is_trained_once_and_then_read(tmp_path, monkeypatch):
     small = {"steps": 2, "lr_schedule.warmup": 0, "workload.depth": 1, "workload.validation_batches": 1}
-    job = override(demo.scenario(), small | {"workload.corpus": "stdlib"})
-    monkeypatch.setattr(demo, "scenario", lambda: job)
+    job = override(encoded_optimizers.scenario(), small | {"workload.corpus": "stdlib"})
+    monkeypatch.setattr(encoded_optimizers, "scenario", lambda: job)
     file = tmp_path / "trials.csv"
     trial = Trial("Dion", 4, 1 / 1.5)
     loss = measure_loss(file, trial)

@@ -10,10 +10,11 @@ import pytest
 
 from simdist.commands import plan_quick_answer
 from simdist.commands.plan_quick_answer import QuickAnswer
+from simdist.planner.cache_entries import caching_recordings
 from simdist.planner.core import plan
 from simdist.planner.headline import ONE_SITE
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.recording_cache import caching_recordings, find_recording_key
+from simdist.planner.recording_cache import find_recording_key
 from simdist.planner.step_range import could_tie
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.sites import SiteLayout

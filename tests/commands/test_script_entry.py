@@ -165,16 +165,16 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     assert status == 0
     assert len(set(lines)) == len(lines)
     answer = next(at for at, line in enumerate(lines) if line.startswith("Fastest"))
-    assert answer == 5 + 2  # a line of progress for each run, and one before and after them
-    assert len(lines) - answer <= 32
+    assert answer == 6 + 2  # a line of progress for each run, and one before and after them
+    assert len(lines) - answer <= 30
     assert max(map(len, lines)) <= 100
     page = Path(out.splitlines()[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
-    assert len(list_folders(page.parent / "8-bit-Dion/retimed")) == 10
+    assert len(list_folders(page.parent / "Orth-Dion-d-8/retimed")) == 10
     report_quickly(monkeypatch)
     assert python((ROOT / "scenarios/bandwidth_vs_convergence.py").read_text(), *options, "--json") == 0
     result = json.loads(capsys.readouterr().out)
-    assert [point["status"] for point in result["points"]] == ["skipped"] * 5
+    assert [point["status"] for point in result["points"]] == ["skipped"] * 6
     assert result["report"] == str(page)
 
 

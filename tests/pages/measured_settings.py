@@ -123,7 +123,7 @@ def select_method(script, method, measured):
 
 
 def build_plain_demo_method(method, measured):
-    return override(bandwidth_vs_convergence.scenario(), bandwidth_vs_convergence.build_method(method, 16))
+    return override(bandwidth_vs_convergence.scenario(), {"optimizer": bandwidth_vs_convergence.BEST[method]})
 
 
 def list_script_claims(script, study, folder, methods, exceptions):

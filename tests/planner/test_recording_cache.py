@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 from simdist.commands.cli import app
 from simdist.machine.user_cache import store_in_cache
 from simdist.planner import cache_entries, dry_runs, recording_cache
+from simdist.planner.cache_entries import caching_recordings
 from simdist.planner.candidates import CANDIDATES
 from simdist.planner.core import plan
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.planner.recording_cache import caching_recordings
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 

@@ -8,10 +8,11 @@ import simdist
 from simdist.aggregation import Compression
 from simdist.errors import InputError
 from simdist.optimizers import SGD, NAdam
+from simdist.planner.cache_entries import caching_recordings
 from simdist.planner.core import plan
 from simdist.planner.memory_fit import change_plan
 from simdist.planner.model_scenarios import vary_scenario
-from simdist.planner.recording_cache import caching_recordings, find_recording_key
+from simdist.planner.recording_cache import find_recording_key
 from simdist.program import StepPattern
 from simdist.scenario.overrides import override
 from simdist.units import SECONDS_PER_DAY

@@ -67,10 +67,13 @@ def time_ladder(width: int, scratch: Path) -> dict[str, Any]:
 def count_demo(scratch: Path) -> dict[str, int]:
     """Return the counts of the third step of the demo's Orth-Dion, which has no diagnostics."""
     import simdist
-    from scenarios import bandwidth_vs_convergence as demo
+    from scenarios import encoded_optimizers
 
     counter = OperatorCounter()
-    settings = demo.build_method("Orth-Dion (momentum)", 4) | {"steps": 4, "engine": {"name": "stacked", "threads": 1}}
+    settings = encoded_optimizers.build_method("Orth-Dion (momentum)", 4) | {
+        "steps": 4,
+        "engine": {"name": "stacked", "threads": 1},
+    }
     with ExitStack() as counting:
 
         def switch(metrics: Any) -> None:
@@ -78,7 +81,7 @@ def count_demo(scratch: Path) -> dict[str, int]:
             if metrics["step"] == 2:
                 counting.enter_context(counter)
 
-        simdist.run(demo.scenario(), scratch / "demo", settings=settings, on_step=switch)
+        simdist.run(encoded_optimizers.scenario(), scratch / "demo", settings=settings, on_step=switch)
     return counter.counts
 
 

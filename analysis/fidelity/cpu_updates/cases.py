@@ -9,7 +9,7 @@ from typing import NamedTuple
 from simdist import Scenario
 from simdist.scenario.overrides import override
 
-_DEMO = run_path(str(Path(__file__).parents[3] / "scenarios" / "bandwidth_vs_convergence.py"))
+_DEMO = run_path(str(Path(__file__).parents[3] / "scenarios" / "encoded_optimizers.py"))
 
 
 class Case(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from scenarios import bandwidth_vs_convergence as demo
+from scenarios import encoded_optimizers
 from simdist import Sweep
 from simdist.scenario.overrides import override
 
@@ -16,9 +16,9 @@ TURN = 10
 TARGET_LOSS = 2.6
 METHODS = {
     # AdamW's rate falls in proportion to the width. The spectral scale of the other two keeps theirs.
-    "8-bit AdamW": demo.build_method("AdamW", 8) | {"optimizer.lr": 0.003},
-    "4-bit Orth-Dion": demo.build_method("Orth-Dion (momentum)", 4),
-    "2-bit MuLoCo": demo.build_method("MuLoCo", 2) | {"schedule.every": TURN},
+    "8-bit AdamW": encoded_optimizers.build_method("AdamW", 8) | {"optimizer.lr": 0.003},
+    "4-bit Orth-Dion": encoded_optimizers.build_method("Orth-Dion (momentum)", 4),
+    "2-bit MuLoCo": encoded_optimizers.build_method("MuLoCo", 2) | {"schedule.every": TURN},
 }
 
 #: The targets: the median error of a time, the lead from which a winner must be right, and the error of a crossover.
@@ -69,4 +69,4 @@ def sweep() -> Sweep:
         "evaluation.every": TURN,
         "diagnostics": {},
     }
-    return Sweep(base=override(demo.scenario(), changes), methods=METHODS)
+    return Sweep(base=override(encoded_optimizers.scenario(), changes), methods=METHODS)

@@ -6,17 +6,17 @@ python -m analysis.findings.encodings.challengers
 from __future__ import annotations
 
 import simdist
-from scenarios import bandwidth_vs_convergence as demo
+from scenarios import encoded_optimizers
 from simdist import Sweep
 
 
 def sweep() -> Sweep:
-    fair = demo.sweep()
-    muloco = demo.build_method("MuLoCo", 2)
+    fair = encoded_optimizers.sweep()
+    muloco = encoded_optimizers.build_method("MuLoCo", 2)
     streaming = {"name": "streaming_diloco", "every": 5, "outer": muloco["schedule"]["outer"]}
     challengers = {
-        **{f"{bits}-bit Muon": demo.build_method("Muon", bits) for bits in (4, 16)},
-        "1-bit MuLoCo": demo.build_method("MuLoCo", 1),
+        **{f"{bits}-bit Muon": encoded_optimizers.build_method("Muon", bits) for bits in (4, 16)},
+        "1-bit MuLoCo": encoded_optimizers.build_method("MuLoCo", 1),
         **{f"2-bit MuLoCo, every {every}": muloco | {"schedule.every": every} for every in (10, 20)},
         "2-bit Streaming DiLoCo with Muon": muloco | {"schedule": streaming},
     }
@@ -24,4 +24,4 @@ def sweep() -> Sweep:
 
 
 if __name__ == "__main__":
-    simdist.main(out="runs/challengers", retime=demo.NETWORKS, report=True)
+    simdist.main(out="runs/challengers", retime=encoded_optimizers.NETWORKS, report=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from scenarios import bandwidth_vs_convergence as demo
+from scenarios import encoded_optimizers
 from simdist import Scenario
 from simdist.scenario.overrides import override
 
@@ -15,7 +15,7 @@ PLAIN_BITS = 16
 TOLERANCE = 0.02
 LR_FACTORS = (1.0, 1 / 1.5, 1.5)
 TUNING_SEED = 100
-METHODS = (*demo.BEST, "MuLoCo")
+METHODS = (*encoded_optimizers.BEST, "MuLoCo")
 
 
 class Trial(NamedTuple):
@@ -33,7 +33,7 @@ def select_trials(measure_loss: Callable[[Trial], float]) -> list[Trial]:
 
 def _select_encoding(method: str, measure_loss: Callable[[Trial], float]) -> Trial:
     limit = measure_loss(Trial(method, PLAIN_BITS)) + TOLERANCE
-    ladder = (Trial(method, bits) for bits in (*sorted(demo.CODECS), PLAIN_BITS))
+    ladder = (Trial(method, bits) for bits in (*sorted(encoded_optimizers.CODECS), PLAIN_BITS))
     return next(trial for trial in ladder if measure_loss(trial) <= limit)
 
 
@@ -43,10 +43,10 @@ def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
 
 def build_scenario(trial: Trial) -> Scenario:
     """Return the demo's job with the settings of a trial."""
-    method = demo.build_method(trial.method, trial.bits)
+    method = encoded_optimizers.build_method(trial.method, trial.bits)
     tuned = method["optimizer"]
     rates = {
         "optimizer.lr": float(f"{tuned.lr * trial.lr_factor:.3g}"),
         "optimizer.weight_decay": float(f"{tuned.weight_decay / trial.lr_factor:.3g}"),
     }
-    return override(demo.scenario(), method | rates)
+    return override(encoded_optimizers.scenario(), method | rates)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from scenarios import fsdp_optimizers as script
-from scenarios.bandwidth_vs_convergence import CODECS
+from scenarios.encoded_optimizers import CODECS
 from simdist import StudySettings, TuningSettings
 from simdist.scenario.overrides import override
 

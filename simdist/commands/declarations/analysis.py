@@ -145,8 +145,8 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
+        from simdist.planner.cache_entries import caching_recordings
         from simdist.planner.model_argument import is_bare_model
-        from simdist.planner.recording_cache import caching_recordings
         from simdist.runs.measured_step import parse_measured_step
         from simdist.runs.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
@@ -252,6 +252,7 @@ def report(
     --model, --network or cluster options, --set changes only the bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
+    from simdist.planner.cache_entries import caching_recordings
     from simdist.results.io.staging import open_all_results
     from simdist.results.reporting.html_report import choose_report_folder
     from simdist.runs.retime.report_runs import prepare_report_runs
@@ -267,7 +268,7 @@ def report(
     recorded = {"--retime": retime, "--figure": figure, "--time": time, "--verbose": verbose}
     for option in (option for option, value in (planning if model is None else recorded).items() if value):
         raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
-    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars():
+    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars(), caching_recordings():
         if model is not None:
             from simdist.commands.report_real_size import real_size_command
             from simdist.runs.measured_step import parse_measured_step

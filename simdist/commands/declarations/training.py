@@ -14,6 +14,7 @@ from simdist.commands.options import SweepOptions, collect_overrides, example, p
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.gc_control import freeze_imports
+from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 
 if TYPE_CHECKING:
@@ -37,24 +38,28 @@ def demo(
     verbose: options.VERBOSE = False,
     as_json: options.JSON = False,
 ) -> dict[str, Any]:
-    """Compare five methods from 10 Mbit/s to 10 Gbit/s.
+    """Compare Orth-Dion's ranks with four peers from 10 Mbit/s to 10 Gbit/s.
 
-    Trains AdamW, Muon, Dion, Orth-Dion and MuLoCo with quantized messages on eight emulated workers (a few minutes),
-    simulates each bandwidth and writes a report to runs/bandwidth_vs_convergence, or beside it if that holds an older
-    demo. Finished runs are reused.
+    Trains AdamW, Muon, Dion, Orth-Dion at two ranks and MuLoCo on eight emulated workers (a few minutes), simulates
+    each bandwidth, plans the same methods for a 1B model, and writes a report to runs/bandwidth_vs_convergence, or
+    beside it if that holds an older demo. Finished runs are reused.
     """
     _preload_ray_workers(["engine.name=ray", *(changes or [])], engine, ray_address, parallel)
     with freeze_imports():
         from simdist.commands.init_command import find_examples
         from simdist.commands.sweep_command import sweep_command
+        from simdist.planner.cache_entries import caching_recordings
         from simdist.registry import load_file
         from simdist.scenario.loading import load_sweep
 
     file = find_examples() / "bandwidth_vs_convergence.py"
     script = load_file(file)
     resolved = load_sweep(str(file), collect_overrides(changes, engine), over or [])
+    if parallel is None and ray_address is None and engine is None and not over:
+        parallel = min(script.PARALLEL, count_cores())
     execution = SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
-    return sweep_command(resolved, out or script.choose_folder(), execution, retime=script.NETWORKS, report=True)
+    with caching_recordings():
+        return sweep_command(resolved, out or script.choose_folder(), execution, retime=script.NETWORKS, report=True)
 
 
 @app.command(epilog=example("simdist run scenario.py --set optimizer.lr=0.01 --out runs/first"))

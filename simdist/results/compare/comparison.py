@@ -12,7 +12,7 @@ from dataclasses import InitVar, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -69,6 +69,9 @@ from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfi
 from simdist.results.io.schemas import Column
 from simdist.results.io.stored_mesh import get_mesh_shape
 from simdist.results.io.tuning_file import TuningRecord, read_tunings
+
+if TYPE_CHECKING:
+    from simdist.results.compare.real_size import RealSizeComparison
 
 #: The most methods that a figure draws as lines or bars. Verdicts and tables have no limit.
 MAX_SHOWN_METHODS = 10
@@ -223,8 +226,9 @@ class Comparison:
         link_map: the times at any bandwidth and latency, if they were simulated.
         link_obstacle: why they could not be.
         bucket_caveat: a sentence on a fixed number of buckets that slows a method down; empty if none does.
-        time_limit: the seconds within which losses are compared by bandwidth, if the user has set them.
         source: the runs' folders in a suggested command. Pages, which get shared, keep the placeholder.
+        time_limit: the seconds within which losses are compared by bandwidth, if the user has set them.
+        at_size: the plans of the sweep's ``at_size``; see :func:`simdist.results.compare.second_size.find_second_size`.
         data: the results that do not depend on the chosen target; derived from the fields, unless given as ``shared``.
     """
 
@@ -250,9 +254,10 @@ class Comparison:
     link_map: LinkMap | None = None
     link_obstacle: str = ""
     bucket_caveat: str = ""
-    time_limit: float | None = None
     source: str = "RUNS"
     shared: InitVar[ComparisonData | None] = None
+    time_limit: float | None = None
+    at_size: RealSizeComparison | None = None
     data: ComparisonData = field(init=False, repr=False)
 
     def __post_init__(self, shared: ComparisonData | None) -> None:

@@ -10,6 +10,10 @@ import numpy as np
 from simdist.results.compare.link_surface import ACCURACY, Patch, Span, build_terms, interpolate_times
 from simdist.results.io.schemas import Column
 
+#: The bandwidths in bit/s and the one-way latencies in seconds that a reader may ask for, and those that a map shows.
+RATES = (1e5, 1e12)
+LATENCIES = (0.0, 1.0)
+DRAWN_LATENCIES = (1e-4, 0.3)
 #: The results of :func:`find_link_winners` where the lead is too small, and where a time is unknown.
 TOO_CLOSE = -1
 UNKNOWN = -2

@@ -16,6 +16,7 @@ from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
+from simdist.results.compare.link_surface import Patch
 from simdist.results.compare.margins import Margin, export_range, measure_margin
 from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
@@ -88,6 +89,8 @@ class RealSizeComparison:
         larger_batch: the same comparison at a larger global batch, with the same tokens and multipliers.
         assumed_traffic: method -> its parts whose bytes depend on values. Its plan may be too fast or too slow.
         omissions: sentences on the methods that are not ranked across sites, or whose multipliers may be too high.
+        latency: the cluster's own one-way latency in seconds.
+        surfaces: by choice across sites, patches of the seconds of a step and of its compute, if they were requested.
     """
 
     choices: Mapping[str, Choice]
@@ -100,7 +103,7 @@ class RealSizeComparison:
     setup: Mapping[str, str] = field(default_factory=dict)
     measured_parameters: int | None = None
     fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    exact: Collection[str] = ()
+    exact: Sequence[str] = ()
     trends: Mapping[str, Trend] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
@@ -109,6 +112,8 @@ class RealSizeComparison:
     larger_batch: RealSizeComparison | None = None
     assumed_traffic: Mapping[str, Sequence[str]] = field(default_factory=dict)
     omissions: Sequence[str] = ()
+    latency: float = 0.0
+    surfaces: Mapping[str, Sequence[Patch]] = field(default_factory=dict)
 
     @cached_property
     def changed_methods(self) -> dict[str, str]:
@@ -250,8 +255,12 @@ class RealSizeComparison:
         text = f"These ranges hold for {self.batch_text}."
         if (larger := self.larger_batch) is None:
             return text
-        parts = [larger._name(one.labels[0]) + (f" up to {one.end.text}" if one.end else "") for one in larger.ranges]
-        return f"{text} With {larger.batch_text} and equal {self.unit} in all, the fastest is {', then '.join(parts)}."
+        return f"{text} With {larger.batch_text} and equal {self.unit} in all, the fastest is {larger.list_fastest()}."
+
+    def list_fastest(self) -> str:
+        """Return :attr:`ranges` as a phrase."""
+        parts = [self._name(one.labels[0]) + (f" up to {one.end.text}" if one.end else "") for one in self.ranges]
+        return ", then ".join(parts)
 
     @property
     def condition_notes(self) -> list[str]:

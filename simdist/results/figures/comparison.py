@@ -53,6 +53,7 @@ from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.scaling import SCALING_FIGURES
 from simdist.results.figures.style import save_figure
 from simdist.results.figures.time_vs_bandwidth import plot_time_split, plot_utilization_vs_bandwidth
+from simdist.results.figures.two_sizes import SIZES_FIGURE, draw_two_sizes
 from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.reporting.experiment_summary import summarize_assumptions
 from simdist.results.reporting.scaling_conclusion import summarize_size_differences
@@ -369,6 +370,7 @@ FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     **SCALING_FIGURES,
     LADDER_FIGURE: draw_ladder,
     "time_vs_bandwidth": _limit(draw_time_vs_bandwidth),
+    SIZES_FIGURE: _limit(draw_two_sizes),
     LOSS_FIGURE: _limit(draw_loss_vs_bandwidth),
     "speedup_vs_bandwidth": _limit(draw_speedup),
     "nu_vs_rank": _nu_vs_rank,

@@ -16,7 +16,9 @@ import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_over_seeds, t_critical_value
+from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.labels import rate_label
+from simdist.results.compare.link_map import DRAWN_LATENCIES, LATENCIES, RATES
 from simdist.results.compare.link_surface import ACCURACY, Patch
 from simdist.results.compare.loss_metrics import UNSENT_SECONDS, LossKind, loss_curve, read_paid_seconds
 from simdist.results.compare.losses_in_time import (
@@ -27,6 +29,8 @@ from simdist.results.compare.losses_in_time import (
 )
 from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.results.compare.second_size import find_second_size
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import traffic_name
 from simdist.results.figures.fastest_ranges import get_range_color
@@ -118,6 +122,71 @@ def build_link_data(comparison: Comparison, losses: Sequence[float]) -> dict[str
     }
 
 
+def build_size_data(comparisons: Sequence[Comparison]) -> dict[str, Any] | None:
+    """Return ``links`` and ``targets`` for a report's second size, given one comparison per target, if it has one."""
+    first = comparisons[0]
+    if first.at_size is None or first.link_map is None:
+        return None
+    plans = first.at_size
+    styles = assign_styles(first)
+    by_target = [*map(find_second_size, comparisons)]
+    rates = [*next(iter(plans.choices.values())).step_seconds]
+
+    def describe_method(label: str) -> dict[str, Any]:
+        multipliers = [own and own.get_multiplier(label) for own in by_target]
+        steps = plans.tokens / plans.choices[label].global_batch
+        return {
+            "name": label,
+            "seeds": [0],
+            "parts": [[*map(_describe_patch, plans.surfaces[label])]],
+            "targets": [[0] if one and math.isfinite(one.value) else None for one in multipliers],
+            "steps": [one and one.shown * steps for one in multipliers],
+            "multipliers": [{"text": one.text if one else "–", "value": None} for one in multipliers],
+        }
+
+    links = {
+        "methods": [*map(describe_method, plans.surfaces)],
+        "start": [plans.bandwidth, plans.latency],
+        "rates": RATES,
+        "latencies": LATENCIES,
+        "drawnRates": [rates[0], rates[-1]],
+        "drawnLatencies": DRAWN_LATENCIES,
+        "accuracy": ACCURACY,
+        "critical": [],
+    }
+    stops = [_describe_planned_stop(plans, own, styles) for own in by_target]
+    return {"name": plans.model, "links": links, "targets": {"rates": rates, "stops": stops}}
+
+
+def _describe_planned_stop(
+    plans: RealSizeComparison, own: RealSizeComparison | None, styles: Mapping[str, LineStyle]
+) -> dict[str, Any]:
+    curves = own.time_curves if own else {}
+    alone = [
+        {"name": label, "method": plans.choices[label].method, "seconds": min(curve.values())}
+        for label, curve in curves.items()
+        if plans.choices[label].is_one_site
+    ]
+    reaching = [label for label in plans.surfaces if label in curves]
+    return {
+        "goal": plans.goal,
+        "lines": [{"name": label, "points": _list_points(curves[label].items())} for label in reaching],
+        "missed": [label for label in plans.surfaces if label not in curves],
+        "alone": next(iter(alone), None),
+        "ranges": [_describe_range(one, styles) for one in (own.ranges if own else ())],
+    }
+
+
+def _describe_range(fastest: FastestRange, styles: Mapping[str, LineStyle]) -> dict[str, Any]:
+    return {
+        "low": fastest.low,
+        "high": fastest.high,
+        "names": fastest.names,
+        "color": get_range_color(fastest, styles),
+        "end": fastest.end and fastest.end.text,
+    }
+
+
 def _describe_patch(patch: Patch) -> dict[str, Any]:
     return {"borders": patch.borders.tolist(), "planes": [[*map(_to_json, plane)] for plane in patch.planes]}
 
@@ -163,16 +232,7 @@ def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> d
         "lines": lines,
         "missed": [label for label in rated if label not in (*comparison.reaching, *near)],
         "alone": alone and {"name": alone.label, "method": alone.method, "seconds": alone.seconds},
-        "ranges": [
-            {
-                "low": one.low,
-                "high": one.high,
-                "names": one.names,
-                "color": get_range_color(one, styles),
-                "end": one.end and one.end.text,
-            }
-            for one in comparison.ranges
-        ],
+        "ranges": [_describe_range(one, styles) for one in comparison.ranges],
     }
 
 

@@ -19,6 +19,7 @@ from simdist.results.compare.methods import find_shared_loss, list_reaching
 from simdist.results.compare.missed_targets import describe_misses, find_near_misses
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.scaled_studies import ScaledFrom, list_scaled_study_notes, read_scaled_from
+from simdist.results.compare.second_size import find_second_size
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.compare.winners import (
     count_choices,
@@ -92,6 +93,10 @@ def describe_scale(comparison: Comparison) -> list[str]:
     text = f"Bandwidths scale with {model}, the device and the batch."
     if comparison.lacks_losses or any(run.launched or run.imported for run in runs):
         return [text]
+    if (planned := find_second_size(comparison)) and planned.ranges:
+        cluster = f"{planned.model} on {planned.caption}, with {planned.batch_text}"
+        answer = f"For {cluster}, the same token multipliers make the fastest {planned.list_fastest()}."
+        return [" ".join([text, *planned.condition_notes, answer])]
     options = shlex.join((read_scaled_from(runs) or ScaledFrom()).options) or "--model llama3-8b --link 1Gbit/s,30ms"
     return [f"{text} At real size:\n  simdist report {comparison.source} {options}"]
 

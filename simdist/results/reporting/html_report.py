@@ -26,7 +26,9 @@ from simdist.results.compare.comparison import Alternative, Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
 from simdist.results.compare.margins import export_range
 from simdist.results.compare.missed_targets import list_misses
+from simdist.results.compare.real_size import BAND_NOTE
 from simdist.results.compare.rungs import Rung
+from simdist.results.compare.second_size import find_second_size
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import winners_hold
@@ -44,6 +46,7 @@ from simdist.results.reporting.explorer_data import (
     build_alternative_data,
     build_explorer_data,
     build_link_data,
+    build_size_data,
     build_target_data,
 )
 from simdist.results.reporting.headline import (
@@ -261,6 +264,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
             for label, by_network in comparison.bottlenecks.items()
         },
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
+        **({"at_size": comparison.at_size.to_dict()} if comparison.at_size else {}),
         "missed": list_misses(comparison),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
@@ -342,6 +346,8 @@ def _render(
         definitions=define_labels(comparison),
         build_headline_table=build_headline_table,
         stops=stops,
+        find_second_size=find_second_size,
+        band_note=BAND_NOTE,
         lead=next((name for name in _LEAD_FIGURES if name in images), None),
         details=build_tables(comparison, used),
         figures=figures,
@@ -359,6 +365,7 @@ def _render(
             **build_explorer_data(comparison),
             "targets": targets,
             "links": build_link_data(comparison, losses),
+            "planned": build_size_data(stops) if stops else None,
             "alternatives": build_alternative_data(comparison),
         },
         plotly=_pack_plotly(),

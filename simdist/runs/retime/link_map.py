@@ -3,55 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import cache, partial
 from itertools import count, islice
 
 import numpy as np
 
-from simdist.errors import InputError, SimdistError
+from simdist.errors import InputError
 from simdist.machine.progress_bars import track
-from simdist.network.bottleneck_links import measure_longest_latency
-from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS
 from simdist.network.route_latency import count_latencies
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import quote_label
-from simdist.results.compare.link_map import LinkMap, MethodTimes
-from simdist.results.compare.link_surface import ACCURACY, Patch, Span, fit_patches
+from simdist.results.compare.link_map import DRAWN_LATENCIES, LATENCIES, RATES, LinkMap, MethodTimes
+from simdist.results.compare.link_surface import ACCURACY, Patch, Span
 from simdist.results.compare.loss_metrics import UNSENT_SECONDS, read_paid_seconds, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.compare.target_stops import choose_target_stops
-from simdist.results.compare.winners import count_choices
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column
+from simdist.runs.retime.link_fit import MAX_SIMULATIONS, fit_links
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.link_rates import depends_on_bandwidth
-from simdist.scenario.overrides import override
 from simdist.timing.overlap.bucket_choice import BUCKETS_KEY
 
-#: The links that a reader may ask for, and those that a map shows. Both are widened to the report's own.
-_RATES = (1e5, 1e12)
-_LATENCIES = (0.0, 1.0)
-_DRAWN_LATENCIES = (1e-4, 0.3)
 #: A map of runs with one bandwidth reaches this factor to either side.
 _DRAWN_FACTOR = 30
 #: The most operations over all methods and links, as :meth:`RunSimulator.count_work` counts them: about 15 s.
 MAX_WORK = 1_600_000
-#: The simulations that a convex time may need, and the most that any gets.
+#: The simulations that a convex time may need.
 _MIN_SIMULATIONS = 40
-_MAX_SIMULATIONS = 300
 #: The most kinds of steps that are fitted separately.
 _MAX_KINDS = 4
 
 
-def add_link_map(comparison: Comparison) -> Comparison:
-    """Add the times on any link if several choices compete, or else the reason why there are none."""
-    if comparison.lacks_losses or count_choices(comparison) < 2:
-        return comparison
-    try:
-        return replace(comparison, link_map=_LinkMapper(comparison).build())
-    except SimdistError as error:
-        return replace(comparison, link_obstacle=str(error).partition(";")[0])
+def map_links(comparison: Comparison) -> LinkMap:
+    """Return the times of the methods on any link. Raise InputError if one does not allow that."""
+    return _LinkMapper(comparison).build()
 
 
 def _widen(span: Sequence[float], *values: float) -> Span:
@@ -83,8 +69,8 @@ class _LinkMapper:
         if self._spare_work < 0:
             raise InputError("these runs are too large to simulate on many links")
         [self._latency] = own
-        self._rates = _widen(_RATES, *comparison.timings.common)
-        self._latencies = _widen(_LATENCIES, self._latency)
+        self._rates = _widen(RATES, *comparison.timings.common)
+        self._latencies = _widen(LATENCIES, self._latency)
         self._losses = np.array(choose_target_stops(comparison))
 
     def _check(self, run: Run, label: str) -> float:
@@ -100,7 +86,7 @@ class _LinkMapper:
         links = count_latencies(network, settings.workers)
         if run.bottleneck_bytes_per_step == 0:  # a run on one site takes the same time on every link
             return links
-        if not (links and depends_on_bandwidth(network, settings.workers, _RATES)):
+        if not (links and depends_on_bandwidth(network, settings.workers, RATES)):
             raise InputError("the links have rates or latencies of their own")
         return links
 
@@ -119,7 +105,7 @@ class _LinkMapper:
             self._rates,
             self._latencies,
             _widen(rates) if len(rates) > 1 else around,
-            _widen(_DRAWN_LATENCIES, *filter(None, [self._latency])),
+            _widen(DRAWN_LATENCIES, *filter(None, [self._latency])),
             self._latency,
             None if others else links,
             " ".join(notes),
@@ -156,19 +142,10 @@ class _LinkMapper:
         self, method: Method, losses: Column, masks: Mapping[Run, Column], changes: Mapping[str, int]
     ) -> list[Patch]:
         simulate = cache(partial(self._simulate, method, losses, masks, changes))
-        settings = override(self._simulator.read_settings(method.runs[0]), {"network.latency": 0.0})
-        # Times can jump where the default TCP window starts to apply.
-        start = LONG_ROUND_TRIP_SECONDS / 2 - measure_longest_latency(settings.network, settings.workers)
-        spans = [self._latencies]
-        if start > 0:
-            # Without delays within the sites, no rounding blurs the start, which a reader may well type.
-            sides = (1 - 1e-9) * start, min((1 + 1e-9) * start, LONG_ROUND_TRIP_SECONDS / 2)
-            before, after = (simulate(self._rates[1], latency)[0] for latency in sides)
-            if after > (1 + ACCURACY / 3) * before:
-                spans = [(0.0, sides[0]), (sides[1], self._latencies[1])]
+        settings = self._simulator.read_settings(method.runs[0])
         work = self._simulator.count_work(method.runs)
-        limit = min(_MAX_SIMULATIONS, _MIN_SIMULATIONS + max(0, self._spare_work) // work)
-        patches = [patch for span in spans for patch in fit_patches(simulate, self._rates, span, limit)]
+        limit = min(MAX_SIMULATIONS, _MIN_SIMULATIONS + max(0, self._spare_work) // work)
+        patches = fit_links(simulate, settings.network, settings.workers, self._rates, self._latencies, limit)
         self._spare_work -= work * max(0, simulate.cache_info().misses - _MIN_SIMULATIONS)
         return patches
 

@@ -8,15 +8,15 @@ from simdist.planner import one_site_run
 
 def share_one_site_plans(monkeypatch):
     """Plan each distinct scenario on one site once, instead of for every comparison."""
-    plan_one_site = one_site_run.plan_one_site
+    record_one_site = one_site_run.record_one_site
     plans = {}
 
     def plan_once(scenario):
         if (key := repr(scenario.to_dict())) not in plans:
-            plans[key] = plan_one_site(scenario)
+            plans[key] = record_one_site(scenario)
         return plans[key]
 
-    monkeypatch.setattr(one_site_run, "plan_one_site", plan_once)
+    monkeypatch.setattr(one_site_run, "record_one_site", plan_once)
 
 
 def print_latex(paths, **options):

@@ -19,11 +19,10 @@ from simdist.results.figures.link_map import draw_best_by_link
 from simdist.results.reporting import html_report
 from simdist.results.reporting.headline import build_conclusion
 from simdist.runs.retime import link_map
-from simdist.runs.retime.link_map import add_link_map
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.runs.site_options import SiteOptions
-from simdist.studies.comparison import build_comparison
+from simdist.studies.comparison import build_comparison, start_link_map
 from simdist.units import parse_time
 from tests.results.reporting import test_browser
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
@@ -64,6 +63,10 @@ def retime(runs, rate, latency, buckets=(1, 2, 3), target=TARGET):
     """Return a method's shortest time with any of ``buckets``. A route of this topology has two links."""
     variants = ({"network.latency": latency / 2, "overlap.buckets": count} for count in buckets)
     return min(geometric_mean(retime_to_target(run, target, rate, one) for run in runs) for one in variants)
+
+
+def add_link_map(comparison):
+    return start_link_map(comparison)(comparison)
 
 
 def draw_links(seed, count):

@@ -12,7 +12,7 @@ from typing import Any
 
 from analysis.findings.encodings.design import TUNING_SEED
 from analysis.findings.ladder.train import tune_method
-from scenarios import bandwidth_vs_convergence as demo
+from scenarios import encoded_optimizers
 from simdist import StudySettings, TuningSettings
 from simdist.scenario.overrides import override
 from simdist.studies.rungs import expand_rungs
@@ -40,8 +40,8 @@ def tune_muloco() -> dict[str, Any]:
     """Return the best value of each tuned key."""
     schedule = {"name": "muloco", "every": 5, "compression": None}
     study = StudySettings(
-        base=override(demo.scenario(), _JOB),
-        methods={"MuLoCo": {"optimizer": demo.BEST["Muon"], "schedule": schedule, "wire.outer": "bf16"}},
+        base=override(encoded_optimizers.scenario(), _JOB),
+        methods={"MuLoCo": {"optimizer": encoded_optimizers.BEST["Muon"], "schedule": schedule, "wire.outer": "bf16"}},
         tuning=TuningSettings(over=_GRIDS, seeds=(TUNING_SEED,), trials=16),
         rungs=({},),
     )

@@ -99,7 +99,7 @@ function plotTimes(box, { rates, styles }, stop, selected, baseline, origin) {
   }
   const ratio = Math.max(...values) / Math.min(...values), isLog = !baseline || ratio > 10;
   const scale = isLog ? { ...LOG, nticks: 6, ...ratio > 6 && ratio < 300 && { dtick: "D2" } } : { type: "linear" };
-  const title = baseline ? literal(`Speedup over ${baseline.name}${isLog ? " (log scale)" : ""}`) : `Simulated time (${unit}, log scale)`;
+  const title = baseline ? literal(`Speedup over ${baseline.name}${isLog ? " (log scale)" : ""}`) : `${stop.text ? "Simulated" : "Planned"} time (${unit}, log scale)`;
   const limits = baseline && { ticksuffix: "×", ...limit(0.93 * Math.min(...values), 1.07 * Math.max(...values), isLog) };
   const shading = shadeRanges(stop.ranges, rate => 0.94 * (box.clientWidth - 100) * Math.log10(rate / rates[0]) / span);
   shading.shapes.push(...markBandwidth(rates, selected));

@@ -27,19 +27,22 @@ function readTimes({ parts }, [rate, latency]) {
   return at => covering.reduce((sum, patches) => sum + (patches.length ? read(patches, at) : NaN), 0);
 }
 
+// returns the logarithms of a method's times to a target by seed, if it reaches that; a plan's times are those of a step
+const readLogs = (method, target, read) => method.targets[target]?.map(at => Math.log(read(at) * (method.steps?.[target] ?? 1)));
+
 // returns the choices for a target, fastest first; `seconds` is infinite for a miss, and NaN if unknown
 function rankChoices(target, link) {
-  const { alone } = data.targets.stops[target], { methods } = data.links;
+  const { alone } = size.targets.stops[target], { methods } = size.links;
   const choices = methods.map(method => {
-    const read = readTimes(method, link), logs = method.targets[target]?.map(at => Math.log(read(at)));
-    return { ...method, read, logs, seconds: logs ? Math.exp(average(logs)) : Infinity };
+    const read = readTimes(method, link), logs = readLogs(method, target, read);
+    return { ...method, loss: method.loss ?? method.multipliers[target], read, logs, seconds: logs ? Math.exp(average(logs)) : Infinity };
   });
-  if (alone) choices.push({ ...alone, loss: methods.find(({ name }) => name === alone.method).loss });
+  if (alone) choices.push({ ...alone, loss: choices.find(({ name }) => name === alone.method)?.loss ?? { text: "–", value: null } });
   return choices.sort((one, other) => one.seconds - other.seconds);
 }
 
 // returns the ranked choices that are too close to the first to lose, or null if a time is unknown
-const findLeaders = (choices, accuracy = data.links.accuracy) =>
+const findLeaders = (choices, accuracy = size.links.accuracy) =>
   choices.some(({ seconds }) => isNaN(seconds)) ? null : choices.filter(({ seconds }) => seconds < (1 + accuracy) * choices[0].seconds);
 
 const getColor = choice => choice.read ? data.targets.styles[choice.name].color : "#999999";
@@ -47,7 +50,7 @@ const getColor = choice => choice.read ? data.targets.styles[choice.name].color 
 // the half-width of Student's t interval for the mean of `values`; NaN for a single one
 function measureHalfWidth(values) {
   const mean = average(values), freedom = values.length - 1;
-  return data.links.critical[freedom - 1] * Math.sqrt(average(values.map(value => (value - mean) ** 2)) / freedom);
+  return size.links.critical[freedom - 1] * Math.sqrt(average(values.map(value => (value - mean) ** 2)) / freedom);
 }
 
 // whether two methods share several seeds, and the interval of their paired differences includes zero
@@ -59,7 +62,7 @@ function isUndecided(winner, rival) {
 
 // Transfer is the time that the link's rate adds without any latency, and waiting is the rest.
 function splitStep(choice, [rate]) {
-  const { read } = choice, step = read(0), [near, ideal] = [rate, data.links.rates[1]].map(own => readTimes(choice, [own, 0])(0));
+  const { read } = choice, step = read(0), [near, ideal] = [rate, size.links.rates[1]].map(own => readTimes(choice, [own, 0])(0));
   const compute = Math.min(100, Math.round(100 * read(1) / step));
   const transfer = Math.max(0, Math.min(100 - compute, Math.round(100 * (near - ideal) / step))), waiting = 100 - compute - transfer;
   return { step, compute, transfer, waiting, isLatency: 100 * (step - near) / step > waiting / 2 };
@@ -78,10 +81,10 @@ function stateAnswer(choices, goal, link) {
   if (!leaders) return [`Times change too abruptly ${where} to be interpolated. simdist report --link simulates that link.`];
   if (!leaders.length) return ["No method reaches the target."];
   const across = choices.find(choice => choice.read), time = format(SECONDS, first.seconds);
-  const why = ` ${across === first ? "A" : "One site sends nothing over the link. Across the sites, a"} ${explainStep(across, link)}`;
+  const why = `${size === data ? "" : ` That holds for ${size.name} if the token multipliers do.`} ${across === first ? "A" : "One site sends nothing over the link. Across the sites, a"} ${explainStep(across, link)}`;
   if (leaders.length > 1) {
     const names = listNames(leaders.map(({ name }) => name.includes(",") ? `“${name}”` : name));
-    return [make("b", {}, "No clear winner"), ` ${where}: ${names} reach ${goal} in about ${time}, within ${percent(data.links.accuracy)} of each other.`, why];
+    return [make("b", {}, "No clear winner"), ` ${where}: ${names} reach ${goal} in about ${time}, within ${percent(size.links.accuracy)} of each other.`, why];
   }
   const lead = isFinite(second?.seconds) ? `, ${(second.seconds / first.seconds).toFixed(2)}× as fast as ${second.name}` : "";
   const rivals = choices.slice(1).filter(rival => isUndecided(first, rival)).map(({ name }) => name);
@@ -92,25 +95,25 @@ function stateAnswer(choices, goal, link) {
 }
 
 function tabulateChoices(choices, link) {
-  const times = choices.map(({ seconds }) => seconds).filter(isFinite), [size, unit] = chooseUnit(SECONDS, Math.max(...times));
-  const digits = Math.max(0, 2 - Math.floor(Math.log10(Math.min(...times) / size)));
+  const times = choices.map(({ seconds }) => seconds).filter(isFinite), [scale, unit] = chooseUnit(SECONDS, Math.max(...times));
+  const digits = Math.max(0, 2 - Math.floor(Math.log10(Math.min(...times) / scale)));
   const cell = (value, text) => make("td", { "data-value": value }, isNaN(value) ? "–" : text);
   return choices.map(choice => {
     const { name, seconds, loss } = choice, shares = choice.read ? splitStep(choice, link) : {};
     return make("tr", { "data-name": name }, make("td", { class: "text" }, name),
-      cell(seconds, isFinite(seconds) ? `${(seconds / size).toFixed(digits)} ${unit}` : "not reached"), cell(loss.value ?? Infinity, loss.text),
+      cell(seconds, isFinite(seconds) ? `${(seconds / scale).toFixed(digits)} ${unit}` : "not reached"), cell(loss.value ?? Infinity, loss.text),
       ...["compute", "transfer", "waiting"].map(part => cell(shares[part], `${shares[part]}%`)));
   });
 }
 
 // Returns a stop like those of `targets.stops`, at any latency and over the bandwidths `rates`.
 function followLatency(target, latency, rates) {
-  const stop = data.targets.stops[target], span = [rates[0], rates.at(-1)];
+  const stop = size.targets.stops[target], span = [rates[0], rates.at(-1)];
   const lines = stop.lines.map(({ name, miss }) => {
-    const method = data.links.methods.find(one => one.name === name), indices = miss ? method.paid.slice(-1) : method.targets[target];
-    const readLogs = rate => indices.map(readTimes(method, [rate, latency])).map(Math.log);
-    const points = [...new Set([...spaceByLog(span, 80), ...rates])].sort((one, other) => one - other).map(rate => [rate, Math.exp(average(readLogs(rate)))]);
-    return { name, miss, points, factor: rates.map(rate => Math.exp(measureHalfWidth(readLogs(rate)))) };
+    const method = size.links.methods.find(one => one.name === name);
+    const measure = (rate, read = readTimes(method, [rate, latency])) => miss ? [Math.log(read(method.paid.at(-1)))] : readLogs(method, target, read);
+    const points = [...new Set([...spaceByLog(span, 80), ...rates])].sort((one, other) => one - other).map(rate => [rate, Math.exp(average(measure(rate)))]);
+    return { name, miss, points, factor: rates.map(rate => Math.exp(measureHalfWidth(measure(rate)))) };
   });
   return { ...stop, lines, ranges: findRanges(spaceByLog(span, 600), rate => rankChoices(target, [rate, latency])) };
 }
@@ -137,7 +140,7 @@ function findRanges(rates, rankAt) {
 
 // returns the nodes of a conclusion, for a stop of followLatency
 function stateRanges({ goal, ranges, missed, lines }, latency) {
-  const round = rate => format(RATES, +rate.toPrecision(2)), { accuracy } = data.links;
+  const round = rate => format(RATES, +rate.toPrecision(2)), { accuracy } = size.links;
   const rows = ranges.flatMap(({ low, high, names, color, lead }) => [
     make("dt", { style: `background: ${color}40` }, `${round(low)} to ${round(high)}`), make("dd", {}, make("b", {}, names[0])),
     make("dd", {}, lead < 1 + accuracy ? `below ${percent(accuracy)}` : isFinite(lead) ? `up to ${+lead.toPrecision(2)}×` : "")]);
@@ -146,7 +149,7 @@ function stateRanges({ goal, ranges, missed, lines }, latency) {
     make("p", {}, `Fastest to ${goal} at a latency of ${formatLatency(latency)}, by bandwidth:`),
     make("dl", { class: "leads" }, make("dt", {}, "range"), make("dd", {}, "fastest"), make("dd", {}, "lead"), ...rows),
     make("p", { class: "hint" }, misses.length ? `Not reached by ${listNames(misses)}. ` : "",
-      `These ranges are interpolated, and not tested for significance or under other assumptions. The report's own latency is ${formatLatency(data.links.start[1])}.`)];
+      `These ranges are interpolated, and not tested for significance or under other assumptions. The report's own latency is ${formatLatency(size.links.start[1])}.`)];
 }
 
 // says over which of the ascending `rates` each of two choices leads, given the leaders at a rate
@@ -164,7 +167,7 @@ function describePair(rates, findAt, tie) {
 
 // draws which choice leads on each link, given the leaders there, and marks the selected `link`
 function plotMap(box, findAt, link, origin) {
-  const { drawnRates, drawnLatencies, accuracy } = data.links, regions = new Map();
+  const { drawnRates, drawnLatencies, accuracy } = size.links, regions = new Map();
   const x = spaceByLog(drawnRates, 90), y = spaceByLog(drawnLatencies, 60);
   const middles = edges => edges.slice(1).map((edge, at) => Math.sqrt(edge * edges[at]));
   const links = middles(y).map(latency => middles(x).map(rate => [rate, latency]));

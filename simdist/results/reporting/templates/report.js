@@ -2,6 +2,8 @@
 
 const find = id => document.getElementById(id);
 const data = JSON.parse(find("data").textContent), { origin, quantity, stated } = find("data").dataset;
+// the model whose `links` and `targets` are shown: `data` for the trained one, or `data.planned`
+let size = data;
 
 function make(name, attributes = {}, ...children) {
   const made = document.createElement(name);
@@ -53,7 +55,7 @@ function addSlider(key, words, texts, value, box = find("sliders")) {
 }
 
 // the note above a chart, which stays with it when it is downloaded
-const describeSource = (alternative, link) => [origin, alternative?.name, link && `latency ${formatLatency(link[1])}`].filter(Boolean).join("; ");
+const describeSource = (alternative, link) => [origin, size.name, alternative?.name, link && `latency ${formatLatency(link[1])}`].filter(Boolean).join("; ");
 
 // calls `draw` now, and whenever a control changes
 function follow(draw) {
@@ -64,7 +66,7 @@ function follow(draw) {
 // adds the choice of assumptions if there is one, and returns a function that gives the selected alternative, if any
 function addAssumptions(target) {
   const label = choice("Assumptions", [stated, ...data.alternatives.map(each => each.name)]), select = label.lastChild;
-  label.className = "select";
+  label.className = "select assumptions";
   // The alternatives are simulated for the report's own target.
   if (target) {
     select.oninput = () => {
@@ -78,9 +80,10 @@ function addAssumptions(target) {
     keepChoice("assumptions", select, [...select.options].map(option => option.text.replaceAll(" ", "-")));
   }
   follow(() => {
-    const [kind, at] = +select.value ? ["alternative", select.value - 1] : ["stop", target?.value ?? 0];
+    if (size !== data) select.value = 0;
+    const [kind, at] = +select.value ? ["alternative", select.value - 1] : [size === data ? "stop" : "planned", target?.value ?? 0];
     const parts = [...document.querySelectorAll(`template.${kind}`)[at].content.cloneNode(true).children];
-    ["conclusion", "results", "caveats"].forEach((id, at) => find(id).replaceChildren(parts[at]));
+    ["conclusion", "results", "caveats"].forEach((id, at) => parts[at].hasChildNodes() || size === data ? find(id).replaceChildren(parts[at]) : null);
   });
   return () => data.alternatives[select.value - 1];
 }
@@ -111,6 +114,26 @@ function addLinkFields({ start, rates, latencies }) {
   } };
 }
 
+// adds the choice between the trained and the planned model; a link that the reader has not changed moves along
+function addSizes(planned, typed) {
+  const label = choice("Model", ["as trained", `${planned.name}, planned`]), select = label.lastChild;
+  label.className = "select";
+  select.oninput = () => {
+    const isOwn = typed.get()?.every((value, at) => Math.abs(value - size.links.start[at]) <= 1e-9 * value);
+    size = +select.value ? planned : data;
+    if (isOwn) typed.set(size.links.start);
+    document.documentElement.classList.toggle("at-size", size !== data);
+    find("cost").textContent = size === data ? "final loss" : "token multiplier";
+    find("overview").querySelectorAll(".js-plotly-plot").forEach(chart => chart.offsetWidth && Plotly.Plots.resize(chart));
+  };
+  find("sliders").prepend(label);
+  // The size is restored first, so that a link in the address replaces the size's own.
+  const others = [...addressed];
+  addressed.clear();
+  keepChoice("size", select, ["trained", planned.name]);
+  others.forEach(entry => addressed.set(...entry));
+}
+
 // adds the comparison of two choices, and returns a function that keeps only those, if two are selected
 function addPair(targets, target, getAlternative, typed) {
   const names = Object.keys(targets.styles), options = [...names, ...targets.stops.some(stop => stop.alone) ? ["one site alone"] : []];
@@ -129,7 +152,7 @@ function addPair(targets, target, getAlternative, typed) {
   return select;
 
   function compareAt(latency) {
-    const { drawnRates, accuracy } = data.links, [low, high] = drawnRates;
+    const { drawnRates, accuracy } = size.links, [low, high] = drawnRates;
     const rates = spaceByLog(drawnRates, 600).map(rate => Math.min(high, Math.max(low, +rate.toPrecision(2))));
     const findAt = rate => findLeaders(select(rankChoices(target.value, [rate, latency])));
     return `At ${formatLatency(latency)}, ${describePair(rates, findAt, `they are within ${percent(accuracy)}`)}.`;
@@ -143,10 +166,10 @@ function addPair(targets, target, getAlternative, typed) {
   }
 }
 
-function showLink({ rates, latencies, routeLinks }, chart, target, bandwidth, getAlternative, typed, select) {
+function showLink(chart, target, bandwidth, getAlternative, typed, select) {
   follow(() => {
     // Other assumptions are simulated only at the report's own bandwidths.
-    const isTyped = !getAlternative(), link = typed.get(), { goal } = data.targets.stops[target.value];
+    const isTyped = !getAlternative(), link = typed.get(), { goal } = size.targets.stops[target.value], { rates, latencies, routeLinks } = size.links;
     for (const element of [...["link", "map", "simulated"].map(find), ...document.querySelectorAll(".typed")]) element.hidden = !isTyped;
     for (const element of [find("winner"), bandwidth.parentNode ?? bandwidth]) element.hidden = isTyped;
     if (isTyped !== find("simulated").contains(find("headline"))) isTyped ? find("simulated").lastChild.append(find("headline")) : find("map").before(find("headline"));
@@ -156,7 +179,7 @@ function showLink({ rates, latencies, routeLinks }, chart, target, bandwidth, ge
     find("answer").replaceChildren(...link ? stateAnswer(choices, goal, link) : [expected]);
     find("link").querySelector("tbody").replaceChildren(...link ? tabulateChoices(choices, link) : []);
     find("setting").textContent = link && routeLinks && routeLinks !== 1 ? `On this topology, ${formatLatency(link[1])} is network.latency=${+(1e3 * link[1] / routeLinks).toPrecision(4)}ms.` : "";
-    plotMap(chart, own => findLeaders(select(rankChoices(target.value, own))), link, origin || `to ${goal}`);
+    plotMap(chart, own => findLeaders(select(rankChoices(target.value, own))), link, origin || [size.name, `to ${goal}`].filter(Boolean).join(" "));
   });
   chart.on("plotly_click", ({ points: [{ pointIndex: [row, column] }] }) => {
     typed.set(chart.data[0].customdata[row][column]);
@@ -165,7 +188,7 @@ function showLink({ rates, latencies, routeLinks }, chart, target, bandwidth, ge
 }
 
 // whether a link has another latency than the one for which Python has computed the times
-const isMoved = link => Boolean(link) && Math.abs(link[1] - data.links.start[1]) > 1e-9 * link[1];
+const isMoved = link => Boolean(link) && Math.abs(link[1] - size.links.start[1]) > 1e-9 * link[1];
 
 function showTargets(targets, target, bandwidth, getAlternative, getLink) {
   const getStop = () => getAlternative()?.stop ?? targets.stops[target.value];
@@ -179,8 +202,7 @@ function showTargets(targets, target, bandwidth, getAlternative, getLink) {
     find("winner").replaceChildren(make("b", {}, who), ` ${rest}`);
     reset.disabled = +target.value === targets.start;
   });
-  const isSimulated = targets.rates.length > 1;
-  if (!isSimulated && !data.links) return;
+  if (targets.rates.length < 2 && !data.links) return;
   const title = make("b"), speedup = tick("as speedup", draw);
   const figure = make("figure", { id: "race" }, make("figcaption", {}, title, speedup)), chart = addChart(figure, "time_vs_bandwidth");
   chart.after(make("figcaption", {}, "Shading shows what is fastest, and the blue band the selected bandwidth. Bars, if any, are 95% confidence intervals, and a pale line is a whole run that ends just short of the target."));
@@ -190,10 +212,11 @@ function showTargets(targets, target, bandwidth, getAlternative, getLink) {
   addEventListener("resize", draw);  // which labels fit depends on the width
 
   function draw() {
-    const link = getLink(), rates = isSimulated ? targets.rates : spaceByLog(data.links.drawnRates, 6);
-    figure.hidden = !isSimulated && !link;
+    const link = getLink(), isSimulated = size.targets.rates.length > 1;
+    const rates = isSimulated ? size.targets.rates : spaceByLog(size.links.drawnRates, 6), own = getAlternative()?.stop ?? size.targets.stops[target.value];
+    figure.hidden = !(isSimulated || link) || (size !== data && !own.lines.length);
     if (figure.hidden) return;
-    const stop = isMoved(link) || !isSimulated ? followLatency(target.value, link[1], rates) : getStop();
+    const stop = isMoved(link) || !isSimulated ? followLatency(target.value, link[1], rates) : own;
     if (isMoved(link)) find("conclusion").replaceChildren(...stateRanges(stop, link[1]));
     const baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
     speedup.hidden = !baseline || stop.lines.length < 2;
@@ -210,6 +233,7 @@ function showLosses(figure, { stops, start }, bandwidth, getAlternative, getLink
   const chart = addChart(figure, "loss_vs_bandwidth");
   chart.after(make("figcaption", {}, "A pale line is read in the middle of a schedule. A line is flat where the longest run fits into the time."));
   follow(() => {
+    if (size !== data) return;
     const alternative = getAlternative(), link = getLink(), curves = alternative?.curves ?? data.curves, seconds = stops[limit.value];
     figure.querySelector("b").textContent = `Lowest loss within ${format(SECONDS, seconds)}, by bandwidth`;
     const view = { rates, readSeconds, seconds, alone: curves.alone[limit.value], selected: link?.[0] ?? rates[bandwidth.value] };
@@ -246,6 +270,7 @@ function showCurves(box, curves, target, bandwidth, getAlternative, getLink) {
   }
 
   function draw() {
+    if (size !== data) return;
     const over = axes[pick.lastChild.value], [logX, logY, whole] = ticks.map(label => label.firstChild.checked);
     const network = over.units !== SECONDS ? "" : getLink() ? describeLink(getLink()) : networks[bandwidth.value];
     const view = [over.words, network, logX, logY, whole].join();  // the zoom is kept until this changes
@@ -335,11 +360,12 @@ document.documentElement.classList.add("live");
 const typed = data.links && addLinkFields(data.links);
 const target = data.curves && data.targets && addSlider("target", `Target ${quantity}`, data.targets.stops.map(stop => stop.text), data.targets.start);
 const bandwidth = data.curves && addSlider(typed ? "simulated" : "bandwidth", "Bandwidth", data.curves.networks, 0);
+if (data.planned) addSizes(data.planned, typed);
 const getAlternative = addAssumptions(target);
 const getLink = () => getAlternative() ? null : typed?.get();
 const map = typed && addChart(find("map"), "best_by_link");
 const selectPair = target && addPair(data.targets, target, getAlternative, typed);
-if (typed) showLink(data.links, map, target, bandwidth, getAlternative, typed, selectPair);
+if (typed) showLink(map, target, bandwidth, getAlternative, typed, selectPair);
 if (target) showTargets(data.targets, target, bandwidth, getAlternative, getLink);
 if (target && data.limits) showLosses(find("within"), data.limits, bandwidth, getAlternative, getLink);
 else find("within")?.remove();

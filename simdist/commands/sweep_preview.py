@@ -1,0 +1,65 @@
+"""The main figure of a sweep's first two runs, while the others still train."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.files.import_trust import block_scenario_imports
+from simdist.results.io.run_reader import find_runs
+from simdist.results.io.schemas import read_summary
+from simdist.scenario import Scenario
+from simdist.units import parse_rate
+
+PREVIEW = "preview.png"
+#: A preview is drawn only if the other runs will take longer than this many seconds together.
+MIN_REMAINING_SECONDS = 20.0
+
+
+class SweepPreview:
+    """Draws ``preview.png`` in a sweep's folder, if its runs will be retimed over bandwidths alone.
+
+    Args:
+        scenarios: those of all runs, whose code may be loaded.
+        notify: prints where the figure is.
+    """
+
+    def __init__(
+        self, scenarios: Sequence[Scenario], retime: Mapping[str, list[Any]], notify: Callable[[str], None]
+    ) -> None:
+        self._scenarios = scenarios
+        self._rates = retime["network.bandwidth"] if [*retime] == ["network.bandwidth"] else []
+        self._notify = notify
+        self._finished: dict[Path, float] = {}
+
+    def add(self, path: Path) -> None:
+        """Take note of a file or run that the sweep has written, and draw the figure after the second finished run."""
+        if not (self._rates and path.is_dir()) or (summary := read_summary(path)).get("status") != "done":
+            return
+        self._finished[path] = summary.get("wall_seconds", 0.0)
+        remaining = (len(self._scenarios) - 2) * sum(self._finished.values()) / 2
+        if len(self._finished) == 2 and remaining > MIN_REMAINING_SECONDS:
+            # The report explains what cannot be retimed.
+            with suppress(InputError), block_scenario_imports([one.to_dict() for one in self._scenarios]):
+                self._draw(path.parent / PREVIEW)
+
+    def _draw(self, file: Path) -> None:
+        from simdist.results.compare.comparison import compare_runs  # matplotlib is slow to import
+        from simdist.results.figures.bandwidth_figures import draw_time_vs_bandwidth
+        from simdist.results.figures.footnote import add_footnote
+        from simdist.results.figures.style import with_style
+        from simdist.runs.retime.alignment import align_conditions
+        from simdist.runs.retime.run_simulator import RunSimulator
+
+        simulator = RunSimulator(shortcuts=True)
+        found = [run for run in find_runs([file.parent]) if run.path in self._finished]
+        aligned, _, _ = align_conditions([replace(run, retimed=()) for run in found], simulator, ())
+        runs = [simulator.add_bandwidths(run, [*map(parse_rate, self._rates)]) for run in aligned]
+        if (figure := draw_time_vs_bandwidth(compare_runs(runs)).figure) is not None:
+            add_footnote(figure.axes[0], f"preview: 2 of {len(self._scenarios)} runs, without one site alone")
+            with_style(figure.savefig)(file)
+            self._notify(f"First figure, until the report replaces it: {file}")

@@ -1,0 +1,41 @@
+"""A plan's step time on any link between sites."""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from statistics import fmean
+
+import numpy as np
+
+from simdist.planner.core import RunEstimate
+from simdist.planner.retiming import change_network
+from simdist.results.compare.link_map import LATENCIES, RATES
+from simdist.results.compare.link_surface import Patch
+from simdist.results.io.schemas import Column
+from simdist.runs.replay.core import RoutingCache
+from simdist.runs.retime.link_fit import MAX_SIMULATIONS, fit_links
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, classify_exchange
+
+
+def fit_step_surface(estimate: RunEstimate) -> list[Patch]:
+    """Return patches of the mean seconds of a step and of its compute, for a plan on the topology ``sites``.
+
+    The lowest patch on a link counts, because ``overlap.buckets: auto`` takes the fastest of several convex times.
+    """
+    scenario = estimate.scenario
+    routing = RoutingCache()
+
+    def simulate(variant: Scenario, rate: float, latency: float) -> Column:
+        linked = change_network(variant, bandwidth=rate, latency=latency)
+        replayed = routing.replay(estimate.recorded_steps, linked, shortcuts=True)
+        return np.array([replayed.step_seconds, fmean(replayed.columns["compute_seconds"])])
+
+    kind, *others = {classify_exchange(scenario.overlap, ops) for ops in estimate.ops} - {None} or {None}
+    counts = kind.counts if kind and not others else ()
+    patches = []
+    for variant in [override(scenario, {BUCKETS_KEY: count}) for count in counts] or [scenario]:
+        own = cache(partial(simulate, variant))
+        patches += fit_links(own, scenario.network, scenario.workers, RATES, LATENCIES, MAX_SIMULATIONS)
+    return patches

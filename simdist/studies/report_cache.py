@@ -1,0 +1,130 @@
+"""The slowest simulations of a report, in the planner's disk cache. With them, a repeated report needs no PyTorch."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields
+from typing import Any, NamedTuple, TypeVar, get_type_hints
+
+import numpy as np
+from pydantic import ConfigDict, TypeAdapter
+
+from simdist.errors import InputError
+from simdist.planner.cache_entries import build_key, is_caching, parse_steps, read_entry, serialize_steps, write_entry
+from simdist.results.compare.link_map import LinkMap, MethodTimes
+from simdist.results.compare.link_surface import Patch
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.results.config_diff import flatten_config
+from simdist.results.io.repetition import Repetition
+from simdist.results.io.run_reader import Run
+from simdist.runs.code_hash import find_references
+from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.retime.inputs import read_shown_config
+from simdist.runs.retime.one_site_plan import OneSitePlan
+from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.scenario.timing_config import Conditions
+from simdist.settings import is_built_in
+
+T = TypeVar("T")
+
+#: The files of a run that its simulations read, besides its settings.
+_RUN_FILES = ("program.json", "steps.parquet", "summary.json")
+
+
+class CachedKind(NamedTuple):
+    """A kind of result, with its conversions to and from plain data."""
+
+    name: str
+    serialize: Callable[[Any], dict[str, Any]]
+    parse: Callable[[dict[str, Any]], Any]
+
+
+def load_or_compute(kind: CachedKind, runs: Iterable[Run], inputs: object, compute: Callable[[], T]) -> T:
+    """Return the result of ``compute``, which may depend only on the runs and on the plain data ``inputs``.
+
+    Nothing is cached for runs that name code or files from outside simdist, since those may change.
+    """
+    parts = [_identify(part) for run in runs for part in (run, *run.budgets)] if is_caching() else [None]
+    if None in parts:
+        return compute()
+    key = build_key(kind.name, parts, inputs)
+    result: T | None = read_entry(key, kind.parse)
+    if result is None:
+        result = compute()
+        write_entry(key, kind.serialize(result))
+    return result
+
+
+def _identify(run: Run) -> list[object] | None:
+    try:
+        settings = read_shown_config(run)
+        hashes = [hashlib.sha256((run.recorded_path / name).read_bytes()).hexdigest() for name in _RUN_FILES]
+    except (InputError, OSError):  # the simulation reports it
+        return None
+    data = {**run.saved, **settings.to_dict()}
+    has_files = any(os.path.isabs(str(value).removeprefix("file:")) for value in flatten_config(data).values())
+    if has_files or find_references(data) or not (is_built_in(settings.network) and is_built_in(settings.overlap)):
+        return None
+    return [run.label, repr(data), *hashes]
+
+
+def _serialize_patches(patches: Sequence[Patch]) -> list[Any]:
+    return [[patch.borders.tolist(), patch.planes.tolist()] for patch in patches]
+
+
+def _parse_patches(data: Sequence[Any]) -> list[Patch]:
+    return [Patch(np.array(borders), np.array(planes)) for borders, planes in data]
+
+
+def _serialize_link_map(links: LinkMap) -> dict[str, Any]:
+    methods = {
+        label: [[*map(_serialize_patches, times.parts)], [*times.targets.items()], times.curve, times.paid]
+        for label, times in links.methods.items()
+    }
+    return {"map": links._asdict() | {"methods": methods}}
+
+
+def _parse_link_map(data: dict[str, Any]) -> LinkMap:
+    methods = {
+        label: MethodTimes([*map(_parse_patches, parts)], dict(targets), curve, paid)
+        for label, (parts, targets, curve, paid) in data["map"]["methods"].items()
+    }
+    values: dict[str, Any] = {name: tuple(one) if isinstance(one, list) else one for name, one in data["map"].items()}
+    return LinkMap(**values | {"methods": methods})
+
+
+def _serialize_one_site(plan: OneSitePlan) -> dict[str, Any]:
+    steps, settings = plan
+    conditions = Conditions(**{name: getattr(settings, name) for name in ("mesh", *TIMING_SECTIONS)})
+    return {"steps": serialize_steps(steps.recording), "repeat": [*steps.repetition], "settings": conditions.to_dict()}
+
+
+def _parse_one_site(data: dict[str, Any]) -> OneSitePlan:
+    steps = RepeatedSteps(parse_steps(data["steps"]), Repetition(*data["repeat"]))
+    return OneSitePlan(steps, Conditions.model_validate(data["settings"]))
+
+
+def _adapt_fields() -> Mapping[str, TypeAdapter[Any]]:
+    """Return the converters of the fields that a second size has, other than its surfaces."""
+    hints = get_type_hints(RealSizeComparison)
+    names = [one.name for one in fields(RealSizeComparison) if one.name not in ("surfaces", "larger_batch")]
+    return {name: TypeAdapter(tuple[hints[name]], config=_WITH_INFINITY) for name in names}  # type: ignore[valid-type]
+
+
+def _serialize_second_size(size: RealSizeComparison) -> dict[str, Any]:
+    texts = {name: adapter.dump_json((getattr(size, name),)).decode() for name, adapter in _adapt_fields().items()}
+    return {"fields": texts, "surfaces": {label: _serialize_patches(own) for label, own in size.surfaces.items()}}
+
+
+def _parse_second_size(data: dict[str, Any]) -> RealSizeComparison:
+    values = {name: adapter.validate_json(data["fields"][name])[0] for name, adapter in _adapt_fields().items()}
+    surfaces = {label: _parse_patches(own) for label, own in data["surfaces"].items()}
+    return RealSizeComparison(**values, surfaces=surfaces)
+
+
+_WITH_INFINITY = ConfigDict(ser_json_inf_nan="constants")
+LINK_MAP = CachedKind("link map", _serialize_link_map, _parse_link_map)
+ONE_SITE = CachedKind("one site", _serialize_one_site, _parse_one_site)
+SECOND_SIZE = CachedKind("second size", _serialize_second_size, _parse_second_size)

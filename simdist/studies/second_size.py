@@ -1,0 +1,83 @@
+"""The methods of a sweep on the real model and cluster of its ``at_size``, for its reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from simdist.errors import InputError, SimdistError, suggest
+from simdist.machine.forked_call import start_forked
+from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.compare.display_order import read_optional_yaml
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.scenario.real_size_settings import RealSizeSettings
+from simdist.scenario.validation_errors import validate_settings
+from simdist.studies.report_cache import SECOND_SIZE, load_or_compute
+
+if TYPE_CHECKING:
+    from simdist.scenario import Scenario
+
+
+def build_cluster(settings: RealSizeSettings) -> Scenario:
+    """Return the model and cluster of ``at_size``. Raise InputError if they are invalid."""
+    from simdist.planner.model_replacement import build_plan_points  # loads torch
+    from simdist.runs.sites import SiteLayout
+    from simdist.studies.real_size import complete_link
+    from simdist.workloads.presets import presets
+
+    # A folder is data, so it cannot make a report download a model or run its code.
+    if settings.model not in presets.names():
+        raise InputError(
+            f"at_size.model: got {settings.model!r}; expected one of {', '.join(presets.names())}. `simdist report "
+            f"--model` takes other models.{suggest(settings.model, presets.names())}"
+        )
+    try:
+        layout = complete_link(SiteLayout(settings.sites, settings.gpus_per_site, settings.link), ())
+        points = build_plan_points(settings.model, settings.overrides, {}, layout)
+    except InputError as error:
+        raise InputError(f"at_size: {error}") from error
+    [cluster] = points.values()
+    return cluster
+
+
+def start_second_size(
+    paths: Sequence[Path], target: float | str | None, by: Sequence[str] | None, trusted: bool
+) -> Callable[[Comparison], Comparison]:
+    """Start planning a sweep's ``at_size`` on another core, and return a function that adds it to its comparison.
+
+    The arguments are those of :func:`simdist.studies.real_size.compare_folders_at_size`.
+    """
+    request = read_optional_yaml(paths[0] / "sweep.yaml").get("at_size") if len(paths) == 1 else None
+    if request is None:
+        return lambda comparison: comparison
+    wait = start_forked(partial(_plan, request, partial(compare, paths, target, by), trusted))
+
+    def add(comparison: Comparison) -> Comparison:
+        if isinstance(planned := wait(), RealSizeComparison):
+            return replace(comparison, at_size=planned)
+        return replace(comparison, notes=[*comparison.notes, f"The sweep's at_size is not shown: {planned}."])
+
+    return add
+
+
+def _plan(request: object, read_study: Callable[[], Comparison], trusted: bool) -> RealSizeComparison | str:
+    """Return the comparison at real size, or why there is none."""
+
+    def compute() -> RealSizeComparison:
+        from simdist.studies.real_size import compare_at_size  # loads torch
+
+        cluster = build_cluster(settings)
+        return compare_at_size(study, cluster, settings.overrides, settings.tokens, trusted, maps_links=True)
+
+    try:
+        settings = validate_settings(RealSizeSettings, request, "at_size")
+        study = read_study()
+        if study.rungs:
+            raise InputError("its runs have several sizes; `simdist report --model` plans the largest")
+        inputs = [settings.model_dump(), repr(study.target), [method.label for method in study.shown]]
+        return load_or_compute(SECOND_SIZE, study.runs, inputs, compute)
+    except SimdistError as error:
+        return str(error).removesuffix(".")
