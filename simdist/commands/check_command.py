@@ -31,6 +31,7 @@ from simdist.schedules import Job
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.rungs import expand_rungs
+from simdist.studies.second_size import build_cluster
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
 from simdist.units import format_size
@@ -190,6 +191,8 @@ def _check_job(scenario: Scenario, task: Task | None = None) -> Job:
 def check_sweep(sweep: Sweep) -> str:
     """Validate every configuration of a sweep, and return the sweep as YAML with the configurations as comments."""
     sweep_points = expand_sweep(sweep)
+    if sweep.at_size is not None:
+        build_cluster(sweep.at_size)
     lines, checked = [], []
     for point in sweep_points:
         try:
@@ -216,7 +219,8 @@ def check_and_format_study(study: StudySettings) -> str:
             lines += [f"#     {note}" for note in list_budget_notes([method.scenario], study.budgets)]
     networks = [f"{key}={','.join(map(value_label, values))}" for key, values in study.networks.items()]
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")
-    lines.append(f"#   target: {'chosen by the report' if study.target is None else f'loss {study.target:g}'}")
+    target = f"loss {study.target:g}" if isinstance(study.target, float) else study.target
+    lines.append(f"#   target: {target or 'chosen by the report'}")
     for rung in expand_rungs(study) if study.rungs else ():
         check_study(rung.study)
         lines += [f"#   rung {note}" for note in rung.notes]

@@ -145,8 +145,8 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
+        from simdist.planner.cache_entries import caching_recordings
         from simdist.planner.model_argument import is_bare_model
-        from simdist.planner.recording_cache import caching_recordings
         from simdist.runs.measured_step import parse_measured_step
         from simdist.runs.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
@@ -172,6 +172,7 @@ def plan(
         if quick is None:
             return plan_command(model, changes, over or [], out, layout, budget, verbose, as_json, best_layout)
         from simdist.commands.plan_compare import compare_command
+        from simdist.studies.real_size import list_report_options
 
         points = resolve_plan_scenarios(model, changes, over or [], layout)
         if any(scenario.losses for scenario in points.values()):
@@ -179,14 +180,18 @@ def plan(
                 "got --losses with --compare, but a curve belongs to one method; expected one plan for each curve, and "
                 "`simdist report` to compare them"
             )
+        repeated = {"--sites": sites, "--gpus-per-site": gpus_per_site, "--cluster": cluster, "--link": link}
+        pairs = [*repeated.items(), *(("--site", one) for one in site or ()), ("--tokens", tokens)]
+        again = list_report_options(model, pairs, changes)
+        given = parse_set(changes)
         return compare_command(
-            points, budget, utilization, out, study, layout.names, verbose, parse_set(changes), quick, multiplier or ()
+            points, budget, utilization, out, study, layout.names, verbose, given, quick, multiplier or (), again
         )
 
 
 class _ReportCommand(GroupedCommand):
     groups: ClassVar = {
-        "Comparison": "--target --group-by --retime --set",
+        "Comparison": "--target --time --group-by --retime --set",
         "Cluster": "--sites --gpus-per-site --site --cluster --link",
         "At real size (with --model)": "--model --tokens --network --measured --measured-on --trust",
         "Output": "--out --table --latex --csv --figure --figure-width --verbose --json",
@@ -237,13 +242,17 @@ def report(
     measured: options.MEASURED = None,
     measured_on: options.MEASURED_ON = None,
     trust: options.TRUST = False,
+    time: Annotated[
+        str | None, typer.Option("--time", metavar="T", help="Time limit of the figure loss_vs_bandwidth, as in 30s.")
+    ] = None,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    With --model, --set changes the plans, and --retime, --figure and --verbose do not apply. Without --model,
-    --network or cluster options, --set changes only the bandwidth that each method needs.
+    With --model, --set changes the plans, and --retime, --figure, --time and --verbose do not apply. Without
+    --model, --network or cluster options, --set changes only the bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
+    from simdist.planner.cache_entries import caching_recordings
     from simdist.results.io.staging import open_all_results
     from simdist.results.reporting.html_report import choose_report_folder
     from simdist.runs.retime.report_runs import prepare_report_runs
@@ -256,10 +265,10 @@ def report(
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     networks = parse_over(retime or [], "--retime")
     planning = {"--tokens": tokens, "--measured": measured or measured_on, "--trust": trust}
-    recorded = {"--retime": retime, "--figure": figure, "--verbose": verbose}
+    recorded = {"--retime": retime, "--figure": figure, "--time": time, "--verbose": verbose}
     for option in (option for option, value in (planning if model is None else recorded).items() if value):
         raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
-    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars():
+    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars(), caching_recordings():
         if model is not None:
             from simdist.commands.report_real_size import real_size_command
             from simdist.runs.measured_step import parse_measured_step
@@ -302,6 +311,7 @@ def report(
             figures=figure,
             retime=networks,
             originals=sources,
+            time=time,
         )
 
 

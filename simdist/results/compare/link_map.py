@@ -10,6 +10,10 @@ import numpy as np
 from simdist.results.compare.link_surface import ACCURACY, Patch, Span, build_terms, interpolate_times
 from simdist.results.io.schemas import Column
 
+#: The bandwidths in bit/s and the one-way latencies in seconds that a reader may ask for, and those that a map shows.
+RATES = (1e5, 1e12)
+LATENCIES = (0.0, 1.0)
+DRAWN_LATENCIES = (1e-4, 0.3)
 #: The results of :func:`find_link_winners` where the lead is too small, and where a time is unknown.
 TOO_CLOSE = -1
 UNKNOWN = -2
@@ -22,11 +26,13 @@ class MethodTimes(NamedTuple):
         parts: the patches of each kind of step, whose times add up.
         targets: by target loss, the indices of each seed's time to it. A target that a seed misses is absent.
         curve: the indices of the times of its loss curve's points.
+        paid: likewise, of the times at which a worker can hold those points' models.
     """
 
     parts: Sequence[Sequence[Patch]]
     targets: Mapping[float, Sequence[int]]
     curve: Sequence[int]
+    paid: Sequence[int]
 
     def interpolate(self, loss: float, rates: float | Column, latencies: float | Column) -> Column:
         """Return the seconds to a target, as a geometric mean over seeds; NaN where unknown."""
