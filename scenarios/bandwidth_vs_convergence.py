@@ -11,10 +11,9 @@ slow-link bandwidths. The report also plans the methods for a 1B model on H100s.
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
+from simdist.files.yaml_io import parse_yaml
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
@@ -97,7 +96,7 @@ def sweep() -> Sweep:
 def choose_folder() -> str:
     """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, which has other runs."""
     file = Path(OUT, "sweep.yaml")
-    return OUT if not file.exists() or "at_size" in yaml.safe_load(file.read_text("utf-8")) else f"{OUT}_ranks"
+    return OUT if not file.exists() or "at_size" in parse_yaml(file.read_text("utf-8"), str(file)) else f"{OUT}_ranks"
 
 
 if __name__ == "__main__":

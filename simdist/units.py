@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
+from decimal import Decimal
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer
@@ -183,7 +184,7 @@ def round_to_digits(value: float, digits: int, to_integer: Callable[[float], int
     >>> round_to_digits(12.1, 2, math.ceil)
     13.0
     """
-    exponent = math.floor(math.log10(value)) + 1 - digits
+    exponent = Decimal(repr(float(value))).adjusted() + 1 - digits
     return float(f"{to_integer(value / 10.0**exponent)}e{exponent}")
 
 

@@ -26,12 +26,12 @@ def resolve_buckets(scenario: Scenario, folder: Path | None = None) -> tuple[Sce
     """
     if not (chooses_buckets(scenario.overlap) and sends_buckets(scenario)):
         return scenario, ""
-    from simdist.planner.job_buckets import plan_buckets  # most jobs need no planner
-
     try:
+        from simdist.planner.job_buckets import plan_buckets  # a trainer's environment may lack its requirements
+
         buckets = plan_buckets(scenario) or 1
         reason = "the fastest for the scenario's model and network"
-    except InputError as error:
+    except (InputError, ModuleNotFoundError) as error:
         stored = folder and read_json_or_empty(folder / "summary.json").get("buckets")
         buckets = stored or MAX_AUTO_BUCKETS
         failure = f"the most, because the scenario cannot be planned: {str(error).partition(';')[0]}"

@@ -40,6 +40,15 @@ _SCENARIO_FILES = ("scenario.yaml", "sweep.yaml", "study.yaml")
 _HUB_NAME = r"\w[\w.-]*/\w[\w.-]*"
 
 
+def check_preset(model: str, key: str) -> None:
+    """Raise InputError, under the name ``key``, unless ``model`` is a preset."""
+    if model not in presets.names():
+        raise InputError(
+            f"{key}: got {model!r}; expected one of {', '.join(presets.names())}. `simdist report --model` takes other "
+            f"models.{suggest(model, presets.names())}"
+        )
+
+
 def is_bare_model(model: str | Path | Scenario | Sweep) -> bool:
     """Return whether ``model`` describes only a model, so that :data:`DEFAULT_SCENARIO` supplies everything else."""
     if isinstance(model, Scenario | Sweep):

@@ -34,8 +34,8 @@ from simdist.planner.step_surface import fit_step_surface
 from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.results.compare.link_use import CONNECTIONS_KEY
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run
 from simdist.runs.one_site import list_sites

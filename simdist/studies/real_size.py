@@ -25,12 +25,12 @@ from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import NATIVE_CODECS, select_method_settings
 from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
 from simdist.results.compare.scaled_studies import ScaledFrom, describe_few_rounds, read_scaled_from
 from simdist.results.compare.token_multipliers import (
-    TokenMultiplier,
     choose_reference,
     get_baseline,
     measure_token_multipliers,

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from simdist.errors import InputError, SimdistError, suggest
+from simdist.errors import InputError, SimdistError
 from simdist.machine.forked_call import start_forked
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.display_order import read_optional_yaml
@@ -23,17 +23,12 @@ if TYPE_CHECKING:
 
 def build_cluster(settings: RealSizeSettings) -> Scenario:
     """Return the model and cluster of ``at_size``. Raise InputError if they are invalid."""
-    from simdist.planner.model_replacement import build_plan_points  # loads torch
+    from simdist.planner.model_argument import check_preset  # loads torch
+    from simdist.planner.model_replacement import build_plan_points
     from simdist.runs.sites import SiteLayout
     from simdist.studies.real_size import complete_link
-    from simdist.workloads.presets import presets
 
-    # A folder is data, so it cannot make a report download a model or run its code.
-    if settings.model not in presets.names():
-        raise InputError(
-            f"at_size.model: got {settings.model!r}; expected one of {', '.join(presets.names())}. `simdist report "
-            f"--model` takes other models.{suggest(settings.model, presets.names())}"
-        )
+    check_preset(settings.model, "at_size.model")  # a folder is data, so it cannot name a download or code
     try:
         layout = complete_link(SiteLayout(settings.sites, settings.gpus_per_site, settings.link), ())
         points = build_plan_points(settings.model, settings.overrides, {}, layout)

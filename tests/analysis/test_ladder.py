@@ -9,8 +9,9 @@ import simdist
 from analysis.findings.ladder import design, figures, outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.compare.token_multipliers import TokenMultiplier, measure_token_multipliers
+from simdist.results.compare.token_multipliers import measure_token_multipliers
 from simdist.results.io.tuning_file import read_tunings
 from simdist.scenario.overrides import override
 

@@ -96,6 +96,12 @@ def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp
     if key_of(block) == "sites":  # only plans read a cluster file
         assert parse_cluster(tmp_path / SHOWN["sites"][0])
         return
+    if key_of(block) == "at_size":
+        sweep = tmp_path / "sized_sweep.yaml"
+        sweep.write_text(f"base: {{workload: {{name: teacher}}}}\nover: {{seed: [0, 1]}}\n{block.text}")
+        status, _, errors = call("check", sweep)
+        assert status == 0, errors
+        return
     settings = [f"--set={text}" for text in SHOWN[key_of(block)][1]]
     status, _, errors = call("run", "scenarios/quickstart.py", "--set=mesh.replicas=1", *settings)
     assert status == 0, errors

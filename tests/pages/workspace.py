@@ -66,6 +66,7 @@ BROUGHT = {
 RECORDED = {"iperf3.txt": "iperf3_bidir.txt", "ping.txt": "ping.txt", "all_reduce.log": "nccl_2x1.txt"}
 #: Maps the first key of a YAML block to the file to save it as and the settings that read that file.
 SHOWN = {
+    "at_size": ("at_size.yaml", []),
     "forward": ("profile.yaml", ["compute.profile=profile.yaml"]),
     "hosts": ("net.yaml", ["network={topology: file, path: net.yaml}", "mesh.shards=3"]),
     "network": ("trace.yaml", ["network.trace.path=lte.csv"]),

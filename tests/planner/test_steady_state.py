@@ -13,7 +13,7 @@ from simdist.planner.cache_entries import parse_steps, serialize_steps
 from simdist.planner.core import plan
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import StudiedRun, compare_plans
-from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.replay import steady_state
 from simdist.runs.replay.core import replay

@@ -6,7 +6,7 @@ import pytest
 
 import simdist
 from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
-from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.reporting.real_size_report import list_real_size_tables
 from tests.results.compare.test_real_size import BASELINE, build, list_verdicts
 

@@ -16,7 +16,7 @@ from simdist.optimizers.muon import Muon
 from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_form
-from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override

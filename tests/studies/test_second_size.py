@@ -145,7 +145,7 @@ def test_a_repeated_comparison_comes_from_the_cache(folder, comparison, monkeypa
     def describe(own):
         stops = list_stops(own)
         links = build_link_data(own, choose_target_stops(own))
-        return json.dumps([html_report.build_report_data(own), links, build_size_data(stops)])
+        return json.loads(json.dumps([html_report.build_report_data(own), links, build_size_data(stops)]))
 
     for module, name in ((building, "map_links"), (one_site_run, "record_one_site"), (real_size, "compare_at_size")):
         monkeypatch.setattr(module, name, lambda *_, name=name, **__: pytest.fail(f"{name} was called again"))
@@ -157,8 +157,8 @@ def test_a_cached_result_belongs_to_its_runs_settings_and_inputs(folder, cache):
     kind = CachedKind("test", lambda value: {"value": value}, lambda data: data["value"])
     first, second = find_runs([folder])
     retimed = replace(first, connections=4.0)
-    with_file = replace(first, saved={**first.saved, "losses": "/losses.csv"})
-    with_code = replace(first, saved={**first.saved, "optimizer": {"name": "mine:Rule"}})
+    with_file = replace(first, original={**first.saved, "losses": "/losses.csv"})
+    with_code = replace(first, original={**first.saved, "optimizer": {"name": "mine:Rule"}})
     keys = [([first], 1), ([first], 2), ([second], 1), ([first, second], 1), ([retimed], 1)]
     with caching_recordings():
         for offset in (0, 10):

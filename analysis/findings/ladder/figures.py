@@ -22,10 +22,10 @@ from analysis.findings.ladder.outcomes import HERE, measure_multipliers
 from simdist import Scenario, StudySettings
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import add_larger_batch, compare_plans
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.rung_trends import RungMultipliers, find_trends
 from simdist.results.compare.rungs import SIZE, Rung
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.ladder import LADDER_FIGURE, plot_multipliers
 from simdist.results.figures.real_size import plot_real_size
 from simdist.results.figures.style import line_styles, save_figure

@@ -16,7 +16,7 @@ import pandas as pd
 from analysis.findings.ladder import design
 from simdist import StudySettings
 from simdist.results.compare.loss_metrics import value_at_targets
-from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.formats.markdown import format_markdown_table
 from simdist.studies.rungs import expand_rungs
 

@@ -248,8 +248,8 @@ def report(
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    With --model, --set changes the plans, and --retime, --figure, --time and --verbose do not apply. Without
-    --model, --network or cluster options, --set changes only the bandwidth that each method needs.
+    With --model, --set changes the plans, and -v, --retime, --figure and --time do not apply. Without --model,
+    --network or cluster options, --set changes only the bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
     from simdist.planner.cache_entries import caching_recordings

@@ -38,7 +38,7 @@ def demo(
     verbose: options.VERBOSE = False,
     as_json: options.JSON = False,
 ) -> dict[str, Any]:
-    """Compare Orth-Dion's ranks with four peers from 10 Mbit/s to 10 Gbit/s.
+    """Compare Orth-Dion's ranks with four peers at ten bandwidths.
 
     Trains AdamW, Muon, Dion, Orth-Dion at two ranks and MuLoCo on eight emulated workers (a few minutes), simulates
     each bandwidth, plans the same methods for a 1B model, and writes a report to runs/bandwidth_vs_convergence, or

@@ -18,8 +18,7 @@ from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
 from simdist.results.compare.link_surface import Patch
 from simdist.results.compare.margins import Margin, export_range, measure_margin
-from simdist.results.compare.rung_trends import Trend
-from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
+from simdist.results.compare.multiplier_band import BAND_WIDENING, TokenMultiplier, Trend
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.units import SECONDS_PER_DAY, format_count, format_days
 

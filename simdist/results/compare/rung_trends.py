@@ -4,22 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import NamedTuple
 
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.multiplier_band import TokenMultiplier, Trend
 from simdist.results.compare.rungs import SIZE, Rung
-from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline, measure_token_multipliers
+from simdist.results.compare.token_multipliers import get_baseline, measure_token_multipliers
 
 RungMultipliers = dict[Rung, dict[str, TokenMultiplier]]
-
-
-class Trend(NamedTuple):
-    """A multiplier has left the band that it had as ``smaller``, at fewer ``parameters``, upward or downward."""
-
-    parameters: int
-    smaller: TokenMultiplier
-    is_rising: bool
 
 
 def measure_rung_multipliers(comparison: Comparison) -> RungMultipliers:

@@ -12,9 +12,10 @@ from matplotlib.ticker import MaxNLocator
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import quote_label
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.rung_trends import RungMultipliers, measure_rung_multipliers
 from simdist.results.compare.rungs import Rung, format_position, list_series
-from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
+from simdist.results.compare.token_multipliers import get_baseline
 from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.style import (
     LineStyle,

@@ -10,9 +10,10 @@ from typing import Any
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.labels import list_labels, quote_label
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.rung_trends import measure_rung_multipliers
 from simdist.results.compare.rungs import Rung
-from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
+from simdist.results.compare.token_multipliers import get_baseline
 from simdist.results.summary_tables.base import Cell, Table, mean_cell
 
 Records = list[dict[str, Any]]

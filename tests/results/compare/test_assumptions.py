@@ -79,6 +79,8 @@ def test_requested_settings_replace_the_stored_ones_in_every_table(tmp_path):
     comparisons = [build_comparison([tmp_path / "stored"], retime=grid), build_comparison([tmp_path / "trained"])]
     requested, trained = (build_report_data(one, tabulate_method_utilization(one)) for one in comparisons)
     assert "overlap.policy=fsdp" in requested["experiment"].pop("Retimed with")
+    [row] = requested.pop("timing_settings")
+    assert "overlap.policy=fsdp" in str(row)
     assert {**requested, "notices": None} == {**trained, "notices": None}
     assert comparisons[0].runs[0].bytes_by("plan") == comparisons[1].runs[0].bytes_by("plan")
     assert "overlap.policy=fsdp" in shlex.split(_commands(comparisons[0], tmp_path)[-1])

@@ -10,9 +10,8 @@ import pytest
 
 from simdist.results.compare.interpolation import interpolate_seconds
 from simdist.results.compare.labels import rate_label
+from simdist.results.compare.multiplier_band import TokenMultiplier, Trend
 from simdist.results.compare.real_size import Choice, RealSizeComparison
-from simdist.results.compare.rung_trends import Trend
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 
 RATES = [10.0**power for power in range(7, 12)]

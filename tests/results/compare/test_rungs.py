@@ -9,9 +9,9 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
 from simdist.results.compare.rungs import SIZE, Rung, list_series, split_rungs
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.ladder import draw_ladder, plot_multipliers
 from simdist.results.figures.style import line_styles
 from simdist.results.io.run_reader import find_runs

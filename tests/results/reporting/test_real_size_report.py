@@ -9,9 +9,8 @@ from matplotlib.text import Text
 
 from simdist.commands.report_real_size import print_comparison
 from simdist.errors import InputError
+from simdist.results.compare.multiplier_band import TokenMultiplier, Trend
 from simdist.results.compare.real_size import Choice, RealSizeComparison
-from simdist.results.compare.rung_trends import Trend
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.results.figures.time_vs_bandwidth import NEAR_MISS_OPACITY
 from simdist.results.reporting.real_size_report import build_real_size_table, choose_real_size_folder
