@@ -21,8 +21,8 @@ def scenario() -> Scenario:
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
         # HSDP: each site holds one replica, sharded over its two workers. Two sites can average in one hop
         mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
-        # Orth-Dion trains the hidden matrices, and AdamW the embeddings, the head and the norms
-        optimizer=OrthDion(lr=0.02, rank=8, auxiliary=AdamW(lr=0.01)),
+        # Orth-Dion, with Dion's momentum of 0.95, trains the hidden matrices. AdamW trains all other parameters
+        optimizer=OrthDion(lr=0.02, rank=8, form="momentum", beta=0.05, auxiliary=AdamW(lr=0.01)),
         # Send parameters, gradients and low-rank factors in bfloat16
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16"),
         # The link between the sites; those within a site are fast

@@ -65,8 +65,11 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
       coefficient mu corresponds to ``beta = 1 - mu``.
 
     They agree only at beta 1, the default. For the published language models, the convention, beta, the update scale
-    and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects how Vbar is computed, and
-    ``diagnostics.every`` records the update's spectral norm as ``nu``.
+    and whether the QR fixed its signs are unconfirmed. The default does not behave like those runs: of five
+    conventions, only ``form="momentum", beta=0.05`` gives their spectral norms with Dion's unit columns. The default
+    has no momentum, and its best learning rate was about three times as high (docs/findings/orth_dion.md).
+    ``right_factor`` selects how Vbar is computed, and ``diagnostics.every`` records the update's spectral norm as
+    ``nu``.
 
     Bytes: As for ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2``
     scalars at rank r, once per Cholesky QR (two by default). ``simdist/optimizers/low_rank/right_factor.py`` covers the
@@ -85,8 +88,8 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
         form: a preset. ``paper`` keeps all defaults. ``momentum`` sets ``error_feedback: code``, ``beta: 0.5`` and
-            ``scale: spectral``. With spectral scaling in both runs, this preset trains better than our reading of the
-            ``paper`` error feedback, on models hundreds of times smaller than the paper's (docs/findings.md).
+            ``scale: spectral``. When both are tuned, it trains at least as well as our reading of the ``paper`` error
+            feedback, on models hundreds of times smaller than the paper's (docs/findings/orth_dion.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"
