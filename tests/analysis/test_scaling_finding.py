@@ -2,9 +2,10 @@
 
 import re
 
+import pandas as pd
 import pytest
 
-from analysis.findings.scaling import outcomes, train
+from analysis.findings.scaling import outcomes, real_size, train
 from tests.pages.blocks import ROOT
 
 NETWORKS = (("20us", 10), ("20us", 1000), ("20us", 100_000), ("30ms", 10))
@@ -20,6 +21,17 @@ def test_the_page_quotes_the_stored_leads():
         assert re.findall(r"[\d.]+", cells) == [f"{lead:.2f}" for lead in own.to_numpy().flat]
     assert f"at most {leads.Muon.max():.2f}" in page
     assert leads.MuLoCo.max() < 1
+
+
+def test_the_page_quotes_the_stored_plans():
+    ratios = outcomes.compare_steps(pd.read_csv(outcomes.HERE / "real_size.csv").query("not tf32"))
+    page = (ROOT / "docs/findings/scaling.md").read_text()
+    rows = re.findall(r"^\| (\d+) \|(.*)", page, re.MULTILINE)
+    assert rows
+    for gpus, cells in rows:
+        links = [(latency, rate) for rate in real_size.BANDWIDTHS for latency in ("20us", "30ms")]
+        own = ratios.loc[[(*link, int(gpus) // 8, 8) for link in links], ["AdamW", "Muon", "MuLoCo"]]
+        assert re.findall(r"[\d.]+", cells) == [f"{ratio:.2f}" for ratio in own.to_numpy().flat]
 
 
 @pytest.mark.slow

@@ -41,6 +41,12 @@ def average_leads(leads: pd.DataFrame) -> pd.DataFrame:
     return leads.apply(np.log).groupby(_CASE).mean().apply(np.exp)
 
 
+def compare_steps(steps: pd.DataFrame) -> pd.DataFrame:
+    """Return each rival's step time over Orth-Dion's, each at its fastest, by network and mesh."""
+    times = steps.pivot_table("seconds", _CASE, "method", aggfunc="min")
+    return times.drop(columns=SUBJECT).div(times[SUBJECT], axis=0)
+
+
 def main() -> None:
     """Print the tables."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -50,12 +56,16 @@ def main() -> None:
     by_case = leads.groupby(_CASE)
     summary = {"mean": average_leads(leads), "worst seed": by_case.min(), "best seed": by_case.max()}
     sent = steps.groupby(["sites", "shards", "method"])[["bytes", "slow_bytes"]].min()
+    planned = pd.read_csv(HERE / "real_size.csv")
     tables = {
         "Final loss": losses.iloc[:, -1].unstack("seed"),
         f"Steps to {losses.iloc[:, -1].max():.3f}": count_steps(losses).unstack("seed"),
         "kB per worker and step, in the form that sends least": sent.unstack() / 1e3,
         f"Lead of {SUBJECT}": pd.concat(summary, axis=1),
         "Its mean as designed, with overlap.in_turn": average_leads(measure_leads(losses, steps[steps.in_turn])),
+        "Its lead per step on the toy": compare_steps(steps),
+        "Its lead per step at real size": compare_steps(planned[~planned.tf32]),
+        "The same with compute.tf32": compare_steps(planned[planned.tf32]),
     }
     for title, table in tables.items():
         print(title, table.round(3).to_string(), "", sep="\n")
