@@ -47,8 +47,12 @@ MULOCO = {
     "optimizer.auxiliary.lr": 0.04,
     "schedule": {"name": "muloco", "every": 5, "outer": {"lr": 0.8, "momentum": 0.6}, "compression": None},
 }
-#: Orth-Dion at half of the rank.
-HALF_RANK = {"optimizer": BEST["Orth-Dion (momentum)"], "optimizer.rank_fraction": 1 / 8, "optimizer.lr": 0.17}
+#: Orth-Dion at half of the rank. From analysis/findings/alone/half_rank/trials.csv.
+HALF_RANK = {
+    "optimizer": BEST["Orth-Dion (momentum)"],
+    "optimizer.rank_fraction": 1 / 8,
+    "optimizer.weight_decay": 0.00333,
+}
 #: Two sites of eight H100s in one region, at a batch of a million tokens.
 REAL_SIZE = {"model": "llama3.2-1b", "link": "10Gbit/s,1ms", "accumulate": 8, "tokens": 20e9}
 
