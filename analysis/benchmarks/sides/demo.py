@@ -1,44 +1,64 @@
-"""Time a release's ``simdist demo``, and its phases: ``demo COMMIT|. SCRATCH [OPTION ...]``."""
+"""Time a release's ``simdist demo``, and a repeated report: ``demo COMMIT|. SCRATCH [OPTION ...]``."""
 
 from __future__ import annotations
 
 import compileall
 import json
 import os
-import resource
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from analysis.benchmarks.sides.releases import prepare_tree
 
+#: The seconds between two looks at the demo's figures and memory.
+INTERVAL = 1.0
+
+
+def measure_memory(pid: int) -> int:
+    """Return the bytes that a process and its descendants hold, with each shared page counted once."""
+    total = 0
+    root = psutil.Process(pid)
+    for process in (root, *root.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            total += process.memory_full_info().pss
+    return total
+
 
 def time_demo(tree: Path, work: Path, options: list[str]) -> dict[str, float]:
-    """Return the wall seconds of the command, of its part until the last run has ended, and of the rest.
-
-    A second report of its runs gives the CPU seconds.
-    """
+    """Return the wall seconds of the command, of its first figure and of a second report, and its sizes in bytes."""
     compileall.compile_dir(tree / "simdist", quiet=1)
+    folder = work / "runs" / "bandwidth_vs_convergence"
+    # The plan cache starts empty, as on a new machine.
+    environment = os.environ | {"PYTHONPATH": str(tree), "XDG_CACHE_HOME": str(work / "cache")}
     command = [sys.executable, "-m", "simdist", "demo", *options]
-    environment = os.environ | {"PYTHONPATH": str(tree)}
+    figure_seconds = 0.0
+    memory_bytes = 0
     start = time.perf_counter()
-    with subprocess.Popen(command, cwd=work, env=environment, stdout=subprocess.PIPE, text=True) as demo:
-        assert demo.stdout is not None
-        ends = [time.perf_counter() for line in demo.stdout if line.startswith("[")]
+    with subprocess.Popen(command, cwd=work, env=environment, stdout=subprocess.DEVNULL) as demo:
+        while demo.poll() is None:
+            if not (any(folder.glob("*.png")) or any(folder.glob("figures/*.png"))):
+                figure_seconds = time.perf_counter() - start + INTERVAL
+            memory_bytes = max(memory_bytes, measure_memory(demo.pid))
+            with suppress(subprocess.TimeoutExpired):
+                demo.wait(INTERVAL)
     if demo.returncode:
         sys.exit(demo.returncode)
     seconds = time.perf_counter() - start
-    training = ends[-1] - start
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    report = [sys.executable, "-m", "simdist", "report", "runs/bandwidth_vs_convergence"]
+    folder_bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
+    report = [sys.executable, "-m", "simdist", "report", str(folder)]
+    start = time.perf_counter()
     subprocess.run(report, cwd=work, env=environment, capture_output=True, check=True)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return {
         "seconds": seconds,
-        "training_seconds": training,
-        "report_seconds": seconds - training,
-        "report_cpu_seconds": after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime,
+        "figure_seconds": figure_seconds,
+        "report_seconds": time.perf_counter() - start,
+        "folder_bytes": folder_bytes,
+        "memory_bytes": memory_bytes,
     }
 
 
