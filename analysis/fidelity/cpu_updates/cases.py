@@ -34,7 +34,7 @@ HELD_OUT = [Case(96, 4, 2, 4), Case(320, 4, 2, 1)]
 
 
 def build_methods(case: Case) -> dict[str, Scenario]:
-    """Return each method in float32, and between replicas also in the demo's encoding. None of them overlaps."""
+    """Return each method in float32, and between replicas also in its selected encoding. None of them overlaps."""
     shape = {"workload.width": case.width, "workload.depth": case.depth}
     mesh = {"mesh.replicas": case.replicas, "mesh.shards": case.shards}
     wire = {f"wire.{kind}": "fp32" for kind in ("params", "grads", "factors")}

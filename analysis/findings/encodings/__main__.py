@@ -1,4 +1,4 @@
-"""Select the encoding and learning rate of each of the demo's methods, in about 25 minutes on one core.
+"""Select the encoding and learning rate of each method, in about 25 minutes on one core.
 
 Usage: ``python -m analysis.findings.encodings [--trials FILE]``
 

@@ -1,4 +1,4 @@
-"""The demo, and untuned variants that its rule excludes. They may still reach an easy target first.
+"""The encoded optimizers, and untuned variants that the rule excludes. They may still reach an easy target first.
 
 python -m analysis.findings.encodings.challengers
 """

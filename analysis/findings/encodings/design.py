@@ -1,4 +1,4 @@
-"""The selection of the demo's encodings, as ``analysis/findings/design.md`` registers it."""
+"""The selection of each method's encoding, as ``analysis/findings/design.md`` registers it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Trial(NamedTuple):
 
 
 def select_trials(measure_loss: Callable[[Trial], float]) -> list[Trial]:
-    """Return the demo's runs: each method at its cheapest encoding."""
+    """Return the scenario's runs: each method at its cheapest encoding."""
     return [_retune(_select_encoding(method, measure_loss), measure_loss) for method in METHODS]
 
 
@@ -42,7 +42,7 @@ def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
 
 
 def build_scenario(trial: Trial) -> Scenario:
-    """Return the demo's job with the settings of a trial."""
+    """Return the scenario's job with the settings of a trial."""
     method = encoded_optimizers.build_method(trial.method, trial.bits)
     tuned = method["optimizer"]
     rates = {
