@@ -34,7 +34,8 @@ def time_demo(tree: Path, work: Path, options: list[str]) -> dict[str, float]:
     compileall.compile_dir(tree / "simdist", quiet=1)
     folder = work / "runs" / "bandwidth_vs_convergence"
     # The plan cache starts empty, as on a new machine.
-    environment = os.environ | {"PYTHONPATH": str(tree), "XDG_CACHE_HOME": str(work / "cache")}
+    cache = {"SIMDIST_PLAN_CACHE": "1", "XDG_CACHE_HOME": str(work / "cache")}
+    environment = os.environ | cache | {"PYTHONPATH": str(tree)}
     command = [sys.executable, "-m", "simdist", "demo", *options]
     figure_seconds = 0.0
     memory_bytes = 0
