@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from simdist.optimizers.adamw import AdamW, AdamWBase
 from simdist.optimizers.base import Rule, optimizers
+from simdist.optimizers.spectral import AuxiliarySetting
 
 
 @optimizers.register("grouped_adamw")
@@ -20,11 +21,12 @@ class GroupedAdamW(AdamWBase):
     Checked against: Two separate runs of ``adamw`` (``tests/optimizers/test_param_groups.py``).
 
     Attributes:
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate.
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
+            instead. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
     """
 
     name: str = "grouped_adamw"
-    auxiliary: AdamW = AdamW(lr=1e-3)
+    auxiliary: AuxiliarySetting = AdamW(lr=1e-3)
 
     def rule_for(self, role: str) -> Rule:
         return self if role == "matrix" else self.auxiliary

@@ -50,6 +50,12 @@ def _accept_sgd(value: Any, validate_adamw: ValidatorFunctionWrapHandler) -> Any
 AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_accept_sgd)]
 
 
+def accepts_auxiliary_sgd(kind: type[Rule]) -> bool:
+    """Return whether an optimizer has an ``auxiliary`` setting of the type :data:`AuxiliarySetting`."""
+    field = kind.model_fields.get("auxiliary")
+    return field is not None and WrapValidator(_accept_sgd) in field.metadata
+
+
 class SpectralOptimizer(Rule, ABC):
     """Base class for Muon-like optimizers, which update hidden-layer matrices as a whole and use AdamW for the rest.
 
@@ -58,7 +64,7 @@ class SpectralOptimizer(Rule, ABC):
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
             max(m, n)), ``rank_comp`` is sqrt(min(m, n) / r) for an update of rank r.
         auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
-            instead, for example Nesterov SGD if this is the outer optimizer of DiLoCo.
+            instead. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
     """
 
     scale: Scale

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from simdist.optimizers.base import Rule
 from simdist.optimizers.concurrent_updates import update_together
 from simdist.optimizers.cost_accounting import apply_update, prepare_updates
 from simdist.optimizers.param_groups import Assignment
@@ -18,7 +19,7 @@ from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import Replica, WorkerState
-from simdist.program import Worker
+from simdist.program import MeshShape, Worker
 from simdist.program.offers import uniform
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.workload import Unit
@@ -43,6 +44,15 @@ class OuterLoopState(NamedTuple):
 def build_outer_layout(job: Job, units: Sequence[Unit] | None = None) -> Layout:
     """Return the parameter layout of the outer optimizer ``job.rule``, for ``units`` or else the whole model."""
     return Layout(units or job.task.units, job.rule, job.mesh, shard_dims=job.shard_dims, padded=job.pads_stacks)
+
+
+def find_joint_rule(layout: Layout, mesh: MeshShape) -> Rule | None:
+    """Return an optimizer of ``layout`` whose update itself may send messages between replicas, if there is one."""
+    for a in layout.assignments:
+        divides_work = a.rule.by_matrix and mesh.shards == 1
+        if mesh.replicas > 1 and (divides_work or a.rule.syncs_replicas(a.stack.shape, a.stack.mesh)):
+            return a.rule
+    return None
 
 
 class Outer:

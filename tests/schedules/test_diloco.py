@@ -186,7 +186,7 @@ def test_an_outer_optimizer_may_be_set_key_by_key() -> None:
     assert slower.outer == SGD(lr=0.5, momentum=0.9, nesterov=True)
     other = override(plainly, {"schedule.outer": "muon", "schedule.outer.lr": 0.02}).schedule
     assert isinstance(other, DiLoCo)
-    assert other.outer == Muon(lr=0.02)
+    assert other.outer == Muon(lr=0.02, auxiliary=SGD(lr=0.7, momentum=0.9, nesterov=True))
 
 
 def test_plan_includes_outer_compression_time() -> None:

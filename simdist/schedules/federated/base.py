@@ -17,6 +17,7 @@ from pydantic import Field, field_validator
 
 from simdist.errors import InputError
 from simdist.optimizers import SGD, AdamW
+from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
@@ -31,6 +32,7 @@ from simdist.program.state_serialization import DynamicState, count_bytes
 from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.federated.messages import TensorChannel
 from simdist.schedules.federated.sampling import ClientPool, Weighting
+from simdist.schedules.outer_defaults import complete_auxiliary, review_auxiliary
 from simdist.schedules.schedule import Conflicts, Periodic, Schedule
 from simdist.settings import PositiveInt
 
@@ -49,7 +51,8 @@ class FederatedSchedule(Periodic, Schedule, ABC):
         every: Local steps per round.
         weighting: Weight clients by their number of ``samples``, or ``uniform``-ly.
         server: The server's optimizer, whose gradient is the negative mean change. The default, SGD with a learning
-            rate of 1, averages the models; momentum gives FedAvgM, and ``adamw`` gives FedAdam.
+            rate of 1, averages the models; momentum gives FedAvgM, and ``adamw`` gives FedAdam. A matrix optimizer
+            leaves the embeddings, head and vectors to that default, unless you set its ``auxiliary``.
     """
 
     clients: PositiveInt | None = None
@@ -73,6 +76,11 @@ class FederatedSchedule(Periodic, Schedule, ABC):
     @classmethod
     def _default_to_sgd(cls, value: Any) -> Any:
         return {"name": "sgd", "lr": 1.0, **value} if isinstance(value, Mapping) and "name" not in value else value
+
+    @field_validator("server")
+    @classmethod
+    def _complete_auxiliary(cls, rule: Rule) -> Rule:
+        return complete_auxiliary(rule, cls.model_fields["server"].get_default(call_default_factory=True))
 
     def list_conflicts(self) -> Conflicts:
         residuals = {} if self.compresses else {"compression.shards": "restarts its clients in each round"}
@@ -104,7 +112,8 @@ class FederatedSchedule(Periodic, Schedule, ABC):
     def review(self, job: Job) -> list[str]:
         left = job.steps % self.every
         note = f"the last {left} steps do not complete a round of {self.every}, so the server never receives them"
-        return review_restarts(job, self.every) + ([note] if left else [])
+        notes = review_restarts(job, self.every) + review_auxiliary(self.server, "schedule.server")
+        return notes + ([note] if left else [])
 
 
 def review_restarts(job: Job, every: int) -> list[str]:

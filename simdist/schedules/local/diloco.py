@@ -13,6 +13,7 @@ from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
+from simdist.schedules.outer_defaults import complete_auxiliary, review_auxiliary
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
 
@@ -39,7 +40,8 @@ class DiLoCo(OuterLoopSchedule):
     Attributes:
         every: Steps between synchronizations (H in the paper, which uses 500).
         outer: The outer optimizer, run at a constant learning rate. Any optimizer works; settings given without a
-            ``name`` override those of the default, SGD with Nesterov momentum.
+            ``name`` override those of the default, SGD with Nesterov momentum. A matrix optimizer leaves the
+            embeddings, head and vectors to that default, unless you set its ``auxiliary``.
         offload: Keep the anchor, the outer optimizer's state and compression residuals in host memory. Each round then
             waits for their copies: the anchor twice to the device and once back, and the others once each way.
     """
@@ -58,6 +60,14 @@ class DiLoCo(OuterLoopSchedule):
 
     def averages(self, axis: str, job: Job) -> Job:
         return replace(super().averages(axis, job), offloads=self.offload)
+
+    def review(self, job: Job) -> list[str]:
+        return super().review(job) + review_auxiliary(self.outer, "schedule.outer")
+
+    @field_validator("outer")
+    @classmethod
+    def _complete_auxiliary(cls, rule: Rule) -> Rule:
+        return complete_auxiliary(rule, cls.model_fields["outer"].get_default(call_default_factory=True))
 
     @field_validator("outer", mode="before")
     @classmethod

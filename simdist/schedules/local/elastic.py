@@ -10,7 +10,7 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
+from simdist.parallelism.outer_optimizer import Outer, OuterLoopState, find_joint_rule
 from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program, Report
@@ -118,13 +118,11 @@ class ElasticProgram(Program):
         self.attendance, self.stamps = list_roles(job.steps), EventStamps(job.steps, list_roles)
         sizes = {len(now.present) for step, now in enumerate(self.attendance, 1) if program.ends_round(step)}
         check_group_sizes(self.outer, sizes, "schedule.membership")
-        for a in self.outer.layout.assignments:
-            divides_work = a.rule.by_matrix and mesh.shards == 1
-            if mesh.replicas > 1 and (divides_work or a.rule.syncs_replicas(a.stack.shape, a.stack.mesh)):
-                raise InputError(
-                    f"schedule.outer: got {a.rule.name!r} with schedule.membership, but it divides its work among a "
-                    "fixed set of replicas; expected an elementwise outer optimizer, such as sgd or adamw"
-                )
+        if rule := find_joint_rule(self.outer.layout, mesh):
+            raise InputError(
+                f"schedule.outer: got {rule.name!r} with schedule.membership, but it divides its work among a "
+                "fixed set of replicas; expected an elementwise outer optimizer, such as sgd or adamw"
+            )
 
     async def start(self, worker: Worker) -> ElasticState:
         return ElasticState(await self.program.start(worker), self.stamps.make(0))

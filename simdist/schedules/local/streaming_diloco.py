@@ -10,7 +10,7 @@ from pydantic import model_validator
 
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
-from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
+from simdist.parallelism.outer_optimizer import Outer, OuterLoopState, build_outer_layout, find_joint_rule
 from simdist.parallelism.replica import WorkerState
 from simdist.parallelism.resharding.tensors import Grid, NoteFn, select
 from simdist.parallelism.resharding.worker_states import combine_fields, reshard_outer_states, reshard_values
@@ -39,7 +39,8 @@ class StreamingDiLoCo(DiLoCo):
     As in torchft, fragment p of F is merged after step ``floor(every (p + 1) / F)`` of each round. Its parameter change
     is sent ``delay`` steps earlier, without blocking. The merge waits for the transfer, steps the fragment's outer
     optimizer and sets ``local <- alpha local + (1 - alpha) global``. To hide the transfers, raise ``delay`` until
-    ``exposed_comm_seconds`` stops falling. What remains then is a link too slow for one model per round.
+    ``exposed_comm_seconds`` stops falling. What remains then is a link too slow for one model per round, or the
+    messages of a matrix optimizer's own step, such as Orth-Dion's factors. Those are sent in the merge, and block.
 
     Bytes: One model all-reduced per round, in F parts. The paper also sends four bits per element:
     ``wire.outer: fp4_e3m0``.
@@ -87,6 +88,15 @@ class StreamingDiLoCo(DiLoCo):
 
     def kind(self, step: int) -> Hashable:
         return self.list_merged(step + self.delay), self.list_merged(step) if step > self.delay else ()
+
+    def review(self, job: Job) -> list[str]:
+        notes = super().review(job)
+        if self.delay and (rule := find_joint_rule(build_outer_layout(self.averages("replicas", job)), job.mesh)):
+            notes.append(
+                f"schedule.delay: does not hide the messages that the outer optimizer {rule.name} sends in its own "
+                "step, such as low-rank factors; each merge waits for them"
+            )
+        return notes
 
     def split(self, units: Sequence[Unit]) -> list[tuple[Unit, ...]]:
         """Return the trained parameters of each fragment, as FSDP units. A tiny model leaves the last ones out."""
