@@ -42,12 +42,14 @@ def describe_margin(ranking: Ranking, margin: Margin | None) -> list[str]:
 
 
 def describe_reversals(ranking: Ranking) -> list[str]:
-    """Return a line for a larger batch and for longer intervals, if another method wins with them."""
+    """Return a line for a larger batch, for longer intervals and for TF32, if another method wins with them."""
     winners = join_words([_name(method.candidate.label) for method in ranking.tied], limit=3)
     lines = []
     for reversal in ranking.reversals:
         options = format_options(reversal.settings)
         cause = f"A longer interval reverses this: with {options}"
+        if reversal.change == "tf32":
+            cause = f"Faster float32 matmuls reverse this: with {options}"
         if reversal.change == "batch":
             sizes = f"{reversal.global_batch:,} {ranking.baseline.counted[1]} per step"
             cause = f"A larger batch reverses this: at {sizes} instead of {ranking.baseline.global_batch:,} ({options})"

@@ -34,7 +34,13 @@ from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.published_losses import PublishedLoss, find_published_loss
 from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
-from simdist.planner.reversals import Reversal, find_longer_interval, find_overtaker, measure_local_step
+from simdist.planner.reversals import (
+    Reversal,
+    find_longer_interval,
+    find_overtaker,
+    find_tf32_reversal,
+    measure_local_step,
+)
 from simdist.planner.site_selection import (
     Planner,
     SitePlan,
@@ -173,7 +179,7 @@ class Ranking:
         _bf16_rows: the baselines in bf16, if ``methods`` send another precision; see :func:`add_bf16_label`.
         subset: the plan without ``unhelpful_sites``.
         differences: the conditions that planning could not make equal between the rows at the given batch.
-        reversals: the larger batch and the longer intervals under which another method wins, if any do.
+        reversals: the changes of batch, intervals and matmul precision under which another method wins.
         real_size: the rows' times to the baseline's loss, if token multipliers were given.
     """
 
@@ -337,7 +343,7 @@ def rank_methods(
                 add_row(candidate, *planner(vary_scenario(base, candidate.settings)))
     analyses.start()
     winners = [row.candidate.label for row in ranking.tied]
-    reversals = [find_longer_interval(plans, winners) if plans else None]
+    reversals = [find_longer_interval(plans, winners) if plans else None, find_tf32_reversal(plans)]
     large_alone = None
     if large := next((row for row in rows[:listed] if row.candidate.is_large_batch), None):
         with suppress(InputError):  # the given batch has the same obstacle, which is reported

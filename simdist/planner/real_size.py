@@ -21,6 +21,7 @@ from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact, is_wide_cast
 from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
 from simdist.planner.retiming import find_one_way_latency, find_slow_link
+from simdist.planner.reversals import find_tf32_reversal
 from simdist.planner.setup_text import (
     describe_devices,
     describe_exchange,
@@ -32,7 +33,7 @@ from simdist.planner.site_selection import plan_method_alone
 from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
 from simdist.planner.step_surface import fit_step_surface
 from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
-from simdist.results.compare.labels import group_by_reason, join_labels
+from simdist.results.compare.labels import group_by_reason, join_labels, quote_label
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
@@ -159,6 +160,12 @@ def compare_plans(
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
+    needed = {label: multipliers[choice.method].value for label, choice in choices.items()}
+    if reversal := find_tf32_reversal({label: plans[label] for label in plans if needed[label] < math.inf}, needed):
+        notes.append(
+            f"With --set compute.tf32=true, {quote_label(reversal.method)} is the fastest on this link, by "
+            f"{reversal.speedup:.3g}×. The time of a low-rank update on a GPU is not validated."
+        )
     shared = list_baseline_notes(baseline, [one for one in plans.values() if one.startup is None])
     notes += shared
     planned = {label: plans[label] for label in methods if label in plans}

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from simdist.planner.core import RunEstimate
 from simdist.planner.remedies import MIN_SPEEDUP
+from simdist.planner.retiming import retime_step
+from simdist.scenario.overrides import override
 from simdist.schedules.schedule import Periodic
 
 #: The multiples of each method's interval that are tried, in order.
@@ -18,7 +20,7 @@ class Reversal(NamedTuple):
     """A change under which ``method`` has ``speedup`` times the throughput of the ranking's winner.
 
     Attributes:
-        change: ``batch`` or ``interval``.
+        change: ``batch``, ``interval`` or ``tf32``.
         settings: the overrides of ``method`` that make the change.
         global_batch: the tokens or examples per step of both.
     """
@@ -47,6 +49,26 @@ def find_longer_interval(plans: Mapping[str, RunEstimate], winners: Collection[s
             settings = {"schedule.every": factor * estimate.scenario.schedule.every}
             return Reversal("interval", *overtaker, settings, estimate.global_batch)
     return None
+
+
+def find_tf32_reversal(plans: Mapping[str, RunEstimate], tokens: Mapping[str, float] = {}) -> Reversal | None:
+    """Return the method that overtakes the fastest of ``plans`` if float32 matmuls run in TF32.
+
+    A low-rank update is mostly such matmuls, and no measurement has validated its time.
+
+    Args:
+        tokens: the relative number of tokens that each method needs; by default 1.
+    """
+    if not plans or not all(estimate.scenario.compute.can_enable_tf32 for estimate in plans.values()):
+        return None
+    settings = {"compute.tf32": True}
+    before = {label: tokens.get(label, 1.0) * estimate.count_days(1) for label, estimate in plans.items()}
+    after = {
+        label: before[label] * retime_step(estimate, override(estimate.scenario, settings)) / estimate.step_seconds
+        for label, estimate in plans.items()
+    }
+    overtaker = find_overtaker(after, [min(before, key=before.__getitem__)])
+    return overtaker and Reversal("tf32", *overtaker, settings, plans[overtaker[0]].global_batch)
 
 
 def measure_local_step(estimate: RunEstimate) -> float:

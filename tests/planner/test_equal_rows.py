@@ -17,6 +17,9 @@ from simdist.planner import candidates, ranking
 from simdist.planner.core import plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.planner.real_size import compare_plans
+from simdist.planner.reversals import find_tf32_reversal
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.figures import style
 from simdist.runs.sites import SiteLayout
 
@@ -141,6 +144,38 @@ def test_a_reversal_is_what_a_ranking_with_its_settings_gives(select, link, chan
         winner = changed.methods[0]
         assert (winner.candidate.label, winner.plan.global_batch) == (reversal.method, reversal.global_batch)
         assert winner.break_even_token_factor == pytest.approx(reversal.speedup, rel=0.01)
+
+
+def test_tf32_reverses_a_ranking_as_the_plans_with_it_do():
+    model = {"workload.width": 2048, "workload.heads": 16, "workload.kv_heads": 16, "workload.hidden": 8192}
+    base = build("200Gbit/s,1us", **model, **{"wire.grads": "bf16", "wire.params": "bf16"})
+    methods = {"Muon": {"name": "muon", "lr": 0.02}, "low rank": {"name": "orth_dion", "lr": 0.02, "rank": 512}}
+    plans = {label: plan(vary_scenario(base, {"optimizer": rule})) for label, rule in methods.items()}
+    faster = {label: plan(vary_scenario(one.scenario, {"compute.tf32": True})) for label, one in plans.items()}
+    before, after = (one["low rank"].step_seconds / one["Muon"].step_seconds for one in (plans, faster))
+    # At these tokens, Muon leads by 1% without TF32.
+    reversal = find_tf32_reversal(plans, {"Muon": 0.99 * before})
+    assert (reversal.method, reversal.settings) == ("low rank", {"compute.tf32": True})
+    assert reversal.speedup == pytest.approx(0.99 * before / after)
+    assert find_tf32_reversal(plans, {"Muon": 0.99 * after}) is None
+    assert find_tf32_reversal(faster, {"Muon": 0.99 * before}) is None
+
+
+@pytest.mark.slow
+def test_a_comparison_at_real_size_says_when_tf32_changes_its_winner():
+    model = {"workload.width": 2048, "workload.heads": 16, "workload.kv_heads": 16, "workload.hidden": 8192}
+    cluster = build("200Gbit/s,1us", sites=1, gpus=2, **model)
+    low_rank = {"name": "orth_dion", "lr": 0.02, "rank": 512}
+    methods = {"Muon": {"optimizer": {"name": "muon", "lr": 0.02}}, "low rank": {"optimizer": low_rank}}
+
+    def compare(muon):
+        return compare_plans(cluster, methods, {"Muon": TokenMultiplier(muon), "low rank": TokenMultiplier(1.0)})
+
+    equal = compare(1.0)
+    steps = {label: max(choice.step_seconds.items())[1] for label, choice in equal.choices.items()}
+    [note] = [note for note in compare(0.99 * steps["low rank"] / steps["Muon"]).notes if "compute.tf32" in note]
+    assert "low rank" in note
+    assert not [note for note in compare(0.01).notes if "compute.tf32" in note]
 
 
 class Variant(Muon):

@@ -54,7 +54,7 @@ class _Variation(NamedTuple):
 
 
 def list_alternatives(comparison: Comparison) -> list[Alternative]:
-    """Return the comparison with and without overlap, at both ends of the compute range and at a long latency.
+    """Return the comparison with and without overlap, with other compute times, and at a long latency.
 
     An assumption is left out if the runs already have it, or if it is what they compare.
     """
@@ -72,7 +72,7 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
             return [Alternative("under other assumptions", {}, None, _explain(quote_label(method.label), error))]
     subjects = find_subjects(comparison.shown_runs)
     alternatives = []
-    variations = [*_list_variations([*settings.values()], simulator.sends_updates)]
+    variations = [*_list_variations([*settings.values()], simulator)]
     for variation in track(variations, "Testing other assumptions"):
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
@@ -87,9 +87,10 @@ def _explain(subject: str, error: InputError) -> str:
     return f"{subject} cannot be retimed: {str(error).partition(';')[0]}"
 
 
-def _list_variations(settings: list[Conditions], sends_updates: bool) -> Iterator[_Variation]:
+def _list_variations(settings: list[Conditions], simulator: RunSimulator) -> Iterator[_Variation]:
     # PyTorch's own schedules would overlap only the rivals' gradients.
-    policy = "dataflow" if sends_updates else "fsdp" if any(one.mesh.shards > 1 for one in settings) else "ddp"
+    native = "fsdp" if any(one.mesh.shards > 1 for one in settings) else "ddp"
+    policy = "dataflow" if simulator.sends_updates else native
     yield _Variation("with overlap", "overlap.policy", partial(_enable_overlap, policy))
     yield _Variation("without overlap", "overlap.policy", _disable_overlap)
     # A profile holds measured times, which have no range.
@@ -98,6 +99,12 @@ def _list_variations(settings: list[Conditions], sends_updates: bool) -> Iterato
             name = f"with {abs(factor - 1):.0%} {'less' if factor < 1 else 'more'} compute time"
             yield _Variation(name, "compute.scale", partial(_scale_passes, factor))
     yield _Variation(f"at {1e3 * LONG_LATENCY:g} ms latency", "network.latency", _lengthen_latency)
+    if simulator.has_float32_updates:
+        yield _Variation("with TF32 matmuls", "compute.tf32", _enable_tf32)
+
+
+def _enable_tf32(settings: Conditions, launched: bool) -> bool | None:
+    return settings.compute.can_enable_tf32 or None
 
 
 def _enable_overlap(policy: str, settings: Conditions, launched: bool) -> str | None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.results.compare.budgets import merge_totals
@@ -58,10 +58,12 @@ class RunSimulator:
     Attributes:
         sends_updates: whether, in any loaded run, the optimizer sends messages between replicas that could overlap
             with the backward pass.
+        has_float32_updates: whether, in any loaded run, the optimizer multiplies float32 matrices.
     """
 
     def __init__(self, estimates: bool = False, shortcuts: bool = False) -> None:
         self.sends_updates = False
+        self.has_float32_updates = False
         self._estimates = estimates
         self._shortcuts = shortcuts
         #: Returns the timing settings under which a run is shown.
@@ -231,6 +233,7 @@ class RunSimulator:
     def _open_recording(self, run: Run, steps: RepeatedSteps) -> Callable[[Conditions], RunTimes]:
         settings = self.read_settings(run)
         self.sends_updates |= _sends_updates(steps.recording.busiest_ops)
+        self.has_float32_updates |= _has_float32_updates(steps.recording.busiest_ops)
         log = steps.recording.stored
         if not isinstance(log, EventLog):
             return steps.approximate_times if self._shortcuts else steps.simulate_times
@@ -252,6 +255,11 @@ class RunSimulator:
 def _sends_updates(steps: Sequence[StepOps]) -> bool:
     ops = (op for wave, _ in count_waves(steps) for op in wave if isinstance(op, CollectiveOp))
     return any(op.purpose == "optimizer" and op.scope is not None and crosses_replicas(op) for op in ops)
+
+
+def _has_float32_updates(steps: Sequence[StepOps]) -> bool:
+    ops = (op for wave, _ in count_waves(steps) for op in wave if isinstance(op, ComputeOp))
+    return any((op.purpose, op.work, op.format) == ("optimizer", "products", "float32") for op in ops)
 
 
 def _find_neighbors(rates: Sequence[float], rate: float) -> Sequence[float]:

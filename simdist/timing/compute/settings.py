@@ -303,6 +303,11 @@ class ComputeSettings(Settings):
         return self.codec == CODEC_FREE
 
     @property
+    def can_enable_tf32(self) -> bool:
+        """Whether ``tf32`` is off on a device that supports it."""
+        return not self.tf32 and "tf32" in self.sheet.peaks
+
+    @property
     def sheet(self) -> DeviceSpec:
         """The device specification: a preset, or one built from the custom settings."""
         if self.device not in (CUSTOM, CUSTOM_GPU):

@@ -15,6 +15,7 @@ from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.headline import build_conclusion, state_conclusion
 from simdist.results.reporting.html_report import build_report_data
 from simdist.runs.retime import event_step_times, run_simulator
+from simdist.runs.retime.alternatives import list_alternatives
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.studies.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
 from tests.results import conftest
@@ -213,3 +214,18 @@ def test_estimates_of_an_event_driven_run_follow_its_retimings(tmp_path, monkeyp
     monkeypatch.setattr(run_simulator, "MAX_ESTIMATED_WAVES", 10)
     with pytest.raises(InputError):
         RunSimulator(estimates=True).load_recording(run)
+
+
+@pytest.mark.parametrize(
+    ("label", "compute", "is_tested"),
+    [
+        ("Orth-Dion", {"device": "h100"}, True),
+        ("Orth-Dion", {"device": "h100", "tf32": True}, False),
+        ("Orth-Dion", {"device": "cpu-core"}, False),
+        ("AdamW", {"device": "h100"}, False),
+    ],
+)
+def test_tf32_is_tested_where_it_shortens_an_update(tmp_path, label, compute, is_tested):
+    plan_run(tmp_path, label, compute=compute)
+    changes = [one.changes for one in list_alternatives(build_comparison([tmp_path]))]
+    assert ({"compute.tf32": True} in changes) == is_tested
