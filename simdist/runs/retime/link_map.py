@@ -97,7 +97,10 @@ class _LinkMapper:
         rates = comparison.timings.common
         around = max(rates[0] / _DRAWN_FACTOR, self._rates[0]), min(rates[0] * _DRAWN_FACTOR, self._rates[1])
         links, *others = {*self._route_links.values()} - {0}
-        notes = [f"Times are interpolated to within {ACCURACY:.0%}, so a smaller lead names no winner."]
+        notes = [
+            f"Times are interpolated to within {ACCURACY:.0%}, so a smaller lead names no winner.",
+            "A narrow dip can escape that check; simdist report --link simulates one link exactly.",
+        ]
         if any(run.connections for run in comparison.shown_runs):
             notes.append("All methods get equally many TCP windows.")
         return LinkMap(
