@@ -92,6 +92,21 @@ def format_figure(curves: Curves, name: str) -> str:
     return format_markdown_table([name, *(f"d/{divisor}" for divisor in design.DIVISORS)], rows, literal=False)
 
 
+def list_page_rows(curves: Curves) -> list[str]:
+    """Return the Markdown rows of the finding's table."""
+    rows = []
+    for label in design.CONVENTIONS:
+        cells = [
+            ", ".join(
+                f"{factor * fmean(measure_figure(curves, label, one, name)):.{digits}f}" for one in design.DIVISORS
+            )
+            for name, factor, digits in (("nu", 1, 2), ("gap_closed", 100, 0), ("passed_after", 100, 0))
+        ]
+        loss = average_final_loss(curves, design.name_series(label, 4))
+        rows.append(f"| {label} | {' | '.join(cells).replace('-0,', '0,')} | {loss:.3f} |")
+    return rows
+
+
 def main() -> None:
     """Print every series' final losses, the figures, and the decision."""
     curves = read_curves(HERE / "curves.csv")
@@ -100,6 +115,7 @@ def main() -> None:
         for series, seeds in curves.items()
     ]
     print(format_markdown_table(["Series", "Final loss", "Seeds"], rows, literal=False), end="\n\n")
+    print(*list_page_rows(curves), "", sep="\n")
     for name in (*SIGNATURES, "minus_dion", "multiplier_at_50", "multiplier_at_70"):
         print(format_figure(curves, name), end="\n\n")
     for label, lost in list_lost_signatures(curves).items():
