@@ -31,3 +31,4 @@ def test_the_page_quotes_the_stored_runs():
     rows = conventions.list_page_rows(read_curves(conventions.HERE / "curves.csv"))
     rows += [f"| {' | '.join(row)} |" for row in widths.list_rows(0.5)]
     assert [row for row in rows if row not in PAGE] == []
+    assert widths.check_bands(0.5) == [True] * 17

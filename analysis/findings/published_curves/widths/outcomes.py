@@ -39,7 +39,7 @@ def measure_multiplier(width: int, label: str, divisor: int, share: float) -> To
 
 
 def list_rows(share: float) -> list[list[str]]:
-    """Return each series' multipliers, the published one, whether they approach it, and how many bands contain it."""
+    """Return each series' multipliers, the published one, and the two registered decisions."""
     rows = []
     for label, (divisor, published) in product(design.CONVENTIONS, PUBLISHED[share].items()):
         multipliers = [measure_multiplier(width, label, divisor, share) for width in design.WIDTHS]
@@ -55,12 +55,25 @@ def list_rows(share: float) -> list[list[str]]:
     return rows
 
 
+def check_bands(share: float) -> list[bool]:
+    """Return whether a report's sensitivity band contains the published value, for each finite multiplier."""
+    contained = []
+    for label, width, (divisor, published) in product(design.CONVENTIONS, design.WIDTHS, PUBLISHED[share].items()):
+        multiplier = measure_multiplier(width, label, divisor, share)
+        if math.isfinite(multiplier.value):
+            low, high = multiplier.band
+            contained.append(low <= published <= high)
+    return contained
+
+
 def main() -> None:
     """Print the table of each target, and the seeds' multipliers."""
-    header = ["`beta`", "rank", *(f"width {width}" for width in design.WIDTHS), "published", "approaches", "in band"]
+    header = ["`beta`", "rank", *(f"width {width}" for width in design.WIDTHS), "published", "approaches", "between"]
     for share in PUBLISHED:
         print(f"To the loss that Muon has after {share:.0%} of its run:")
         print(format_markdown_table(header, list_rows(share), literal=False), end="\n\n")
+        contained = check_bands(share)
+        print(f"A report's band contains the published value in {sum(contained)} of {len(contained)} cases.\n")
     for label, divisor, width in product(design.CONVENTIONS, conventions.DIVISORS, design.WIDTHS):
         seeds = measure_multiplier(width, label, divisor, 0.5).by_seed.values()
         print(f"{label}, d/{divisor}, width {width}, after 50%: {', '.join(f'{value:.2f}' for value in seeds)}")

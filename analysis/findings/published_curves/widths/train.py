@@ -1,4 +1,4 @@
-"""Training of the study of widths, in about an hour on one core.
+"""Training of the study of widths, in about 50 minutes on one core.
 
     python -m analysis.findings.published_curves.widths.train
 
