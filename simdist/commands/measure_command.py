@@ -70,6 +70,8 @@ def measure_command(
         rows = [row for label, entry in methods.items() for row in _list_rows(label, entry)]
         Console().print(build_table(["method", "", "predicted", "measured", "error"], rows))
         print(wrap(_describe_job(result)))
+        for note in result.get("links", {}).get("notes", ()):
+            print(wrap(f"note: {note}", "  "))
         labels = defaultdict(list)
         for label, entry in methods.items():
             for note in _list_notes(entry):
@@ -100,7 +102,7 @@ def _describe_job(result: Mapping[str, Any]) -> str:
     text = "Ranks: {ranks} ({device}, {backend}). Hosts: {hosts}.".format_map(result["job"])
     if "links" not in result:
         return text
-    rates = (f"{key} {value}" for key, value in result["network"].items() if key.endswith(("bandwidth", "latency")))
+    rates = (f"{key} {result['network'][key]}" for key in result["links"]["keys"])
     return f"{text} Fitted links: {', '.join(rates)}, with a median error of {result['links']['median_error']:.0%}."
 
 

@@ -50,7 +50,7 @@ from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.reruns import keep_planned_overlap
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.link_rates import explain_bandwidth_plateaus
+from simdist.scenario.link_rates import describe_uncrossed_bandwidth, explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
@@ -167,6 +167,8 @@ def plan_command(
         print(*list_setup_lines(only, only.scenario), describe_training(only.scenario), describe_step(only), sep="\n")
     given = {*parse_set(changes), *parse_over(over)} if is_bare_model(model) else {"wire"}
     notes = list(dict.fromkeys(note for own in list_plan_notes(list(plans.values()), given) for note in own))
+    if "network.bandwidth" in {*parse_set(changes), *parse_over(over)}:
+        notes += describe_uncrossed_bandwidth(one.bottleneck_bytes_per_step for one in plans.values())
     for note in notes:
         console.print(f"note: {note}", highlight=False, markup=False)
     advice = list_measurement_advice(points.values())

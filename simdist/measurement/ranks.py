@@ -7,8 +7,9 @@ import math
 import os
 import platform
 import warnings
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from datetime import timedelta
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -18,7 +19,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from simdist.errors import InputError
+from simdist.errors import InputError, RunError, join_first
 from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 from simdist.measurement.compute_clock import ComputeClock, combine_ranks, read_wall_clock
@@ -40,36 +41,45 @@ _IO_COUNTERS = Path("/proc/self/io")
 
 
 class Placement(NamedTuple):
-    """A process's place in the job, and the ``init_method`` at which the ranks meet."""
+    """A process's place in the job, and the ``init_method`` at which the ranks meet.
+
+    Attributes:
+        ranks_per_host: None if the launcher does not say, in which case the ranks compare their hosts' names.
+    """
 
     rank: int
     ranks: int
-    ranks_per_host: int
+    ranks_per_host: int | None
     address: str = "env://"
 
 
 def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping[str, Window], out: Path) -> None:
     """Time the links, and each method's computation and job. Only rank 0's ``windows`` and ``out`` are used."""
     device = select_device(next(iter(methods.values()))).type
+    store, _, _ = next(dist.rendezvous(place.address, place.rank, place.ranks, timeout=_TIMEOUT))
+    ranks_per_host = place.ranks_per_host or count_ranks_per_host(_gather_hosts(store, place))
     backend = "gloo"
     if device == "cuda":
-        torch.cuda.set_device(place.rank % place.ranks_per_host % torch.cuda.device_count())
-        if torch.cuda.device_count() >= place.ranks_per_host:  # NCCL needs a GPU for each rank
+        local_rank = int(os.environ.get("LOCAL_RANK", place.rank % ranks_per_host))
+        torch.cuda.set_device(local_rank % torch.cuda.device_count())
+        if torch.cuda.device_count() >= ranks_per_host:  # NCCL needs a GPU for each rank
             backend = "nccl"
-    dist.init_process_group(backend, place.address, _TIMEOUT, place.ranks, place.rank)
-    if len(sizes := set(_gather(place.ranks_per_host))) > 1:
+    _connect(backend, store, place)
+    if len(sizes := set(_gather(ranks_per_host))) > 1:
         raise InputError(f"--nproc-per-node: got {sorted(sizes)}; expected the same number on all hosts")
     windows = _gather(windows)[0]
-    tables = time_collectives(device, place.ranks_per_host) if place.ranks > 1 else []
+    tables = time_collectives(device, ranks_per_host) if place.ranks > 1 else []
     if place.rank == 0:
         with edit_result(out) as result:
             name = torch.cuda.get_device_name() if device == "cuda" else device
-            hosts = place.ranks // place.ranks_per_host
+            hosts = place.ranks // ranks_per_host
             result["job"] = {"ranks": place.ranks, "hosts": hosts, "backend": backend, "device": name}
             if tables:
                 result["links"] = fit_network(tables, backend).to_dict()
                 settings = result["links"].pop("settings")
                 result["network"] = {key.removeprefix("network."): value for key, value in settings.items()}
+                # The section later gets defaults too, which were not fitted.
+                result["links"]["keys"] = [key for key in result["network"] if key.endswith(("bandwidth", "latency"))]
     meshes: dict[int, DeviceMesh] = {}
     for label, window in windows.items():
         if place.rank == 0:
@@ -84,6 +94,39 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
                 result["methods"][label] |= found
     dist.barrier()  # a rank that exits early would cut off the others' last messages
     dist.destroy_process_group()
+
+
+def _gather_hosts(store: dist.Store, place: Placement) -> list[str]:
+    """Return each rank's host. The backend depends on them, so there is no process group yet."""
+    store.set(f"simdist/host/{place.rank}", platform.node())
+    return [store.get(f"simdist/host/{rank}").decode() for rank in range(place.ranks)]
+
+
+def count_ranks_per_host(hosts: Sequence[str]) -> int:
+    """Return the number of ranks on a host, given each rank's host.
+
+    Raises:
+        InputError: unless every host has equally many consecutive ranks, as a simulated network does.
+    """
+    sizes = [len([*ranks]) for _, ranks in groupby(hosts)]
+    if len(sizes) != len({*hosts}) or len({*sizes}) > 1:
+        raise InputError(
+            f"RANK: got the hosts {join_first([*hosts], 8)} in the order of their ranks; expected equally many "
+            "consecutive ranks on each, as from `srun --ntasks-per-node N --distribution block`"
+        )
+    return sizes[0]
+
+
+def _connect(backend: str, store: dist.Store, place: Placement) -> None:
+    try:
+        own = dist.PrefixStore("default_pg", store)
+        dist.init_process_group(backend, timeout=_TIMEOUT, world_size=place.ranks, rank=place.rank, store=own)
+    except RuntimeError as error:
+        variable = f"{backend.upper()}_SOCKET_IFNAME"
+        raise RunError(
+            f"the ranks cannot connect ({str(error).strip().partition(chr(10))[0]}); set {variable} on each host to "
+            "the network interface that reaches the others"
+        ) from error
 
 
 def profile_alone(scenario: Scenario, window: Window) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import os
 import socket
@@ -47,10 +48,11 @@ _RANK_BYTES = 150e6
 
 
 def find_torchrun_placement() -> Placement | None:
-    """Return this process's place under torchrun, or None if it must start the ranks itself."""
+    """Return this process's place under torchrun or srun, or None if it must start the ranks itself."""
     if not {"RANK", "WORLD_SIZE", "MASTER_ADDR"} <= os.environ.keys():
         return None
-    return Placement(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
+    per_host = os.environ.get("LOCAL_WORLD_SIZE")
+    return Placement(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), int(per_host) if per_host else None)
 
 
 def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only: bool = False) -> dict[str, Any] | None:
@@ -70,9 +72,10 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
         run_rank(place, methods, {}, Path())
         return None
     out = choose_result_path(out)
-    windows, skipped = _select_methods(methods, periods, place.ranks if place else None, profile_only)
+    windows, flops, skipped = _select_methods(methods, periods, place.ranks if place else None, profile_only)
     entries = {
-        label: {"window": window._asdict(), "scenario": methods[label].to_dict()} for label, window in windows.items()
+        label: {"window": window._asdict(), "scenario": methods[label].to_dict(), "forward_flops": flops[label]}
+        for label, window in windows.items()
     }
     scenarios = {label: prepare_scenario(methods[label], window.steps) for label, window in windows.items()}
     simulated = {} if profile_only else {label: _simulate(scenarios[label], windows[label]) for label in windows}
@@ -107,9 +110,10 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
 
 def _select_methods(
     methods: Mapping[str, Scenario], periods: int, ranks: int | None, profile_only: bool
-) -> tuple[dict[str, Window], dict[str, str]]:
-    """Return the steps of each method that can run, and why the others cannot. Both are also printed."""
+) -> tuple[dict[str, Window], dict[str, float], dict[str, str]]:
+    """Return the steps and a step's forward FLOPs of each method that can run, and why the others cannot."""
     windows = {}
+    flops = {}
     skipped = {}
     for label, original in methods.items():
         obstacles = list_setting_obstacles(original)
@@ -127,12 +131,13 @@ def _select_methods(
             skipped[label] = f"a real job cannot run {'; '.join(obstacles)}"
         else:
             windows[label] = find_window(scenario, build_job(scenario, task), periods)
+            flops[label] = scenario.accumulate * math.fsum(unit.forward_flops for unit in task.units)
     if not windows:
         raise InputError("\n".join(f"{label}: {reason}" for label, reason in skipped.items()))
     for label, reason in skipped.items():
         print_notice(f"Skipping {label}: {reason}")
     print_notice("Training " + ", ".join(f"{label} for {window.steps} steps" for label, window in windows.items()))
-    return windows, skipped
+    return windows, flops, skipped
 
 
 def _simulate(scenario: Scenario, window: Window) -> list[StepOutcome]:

@@ -40,7 +40,7 @@ from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs, build_for_actors
 from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
 from simdist.runs.streaming_choice import Capacities, describe_choice, enable_streaming, explain_whole_model
-from simdist.runs.timing_builders import build_compute, build_step_simulator
+from simdist.runs.timing_builders import build_compute, build_step_simulator, review_backend
 from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
@@ -226,7 +226,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
 
         job = add_privacy(scenario, job, planned)
         privacy_notes += review_privacy(scenario, job, planned)
-    notes = review_settings(scenario, job, planned)
+    notes = [*review_settings(scenario, job, planned), *review_backend(scenario)]
     if planned:
         job, assumptions = assume_row_shares(scenario, job)
         notes += assumptions

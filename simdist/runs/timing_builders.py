@@ -25,6 +25,17 @@ def build_collectives(timed: HasTimingConfig) -> Collectives:
     return chosen if isinstance(chosen, Collectives) else collectives_named(chosen)
 
 
+def review_backend(timed: HasTimingConfig) -> list[str]:
+    """Return a note if GPUs are timed with the collectives of a library for CPUs, as after a measurement on CPUs."""
+    if not (build_collectives(timed).is_for_cpus and timed.compute.sheet.kernels and timed.mesh.shape.workers > 1):
+        return []
+    note = (
+        f"network.collectives: {timed.network.collectives} is the backend of jobs on CPUs, and can send more than that "
+        f"of {timed.compute.device}; set network.collectives=nccl"
+    )
+    return [note]
+
+
 def build_step_simulator(
     timed: HasTimingConfig,
     compute: ComputeModel | None = None,

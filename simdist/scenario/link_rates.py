@@ -173,6 +173,18 @@ def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
             )
 
 
+def describe_uncrossed_bandwidth(slow_link_bytes: Iterable[float | None]) -> list[str]:
+    """Return a note if no message crosses a link with ``network.bandwidth``, given such bytes for each rate."""
+    if any(slow_link_bytes):
+        return []
+    return [
+        (
+            "network.bandwidth: no message crosses a link with this rate, so it does not affect the times; spread the "
+            "workers over servers or sites, as with --sites 2"
+        )
+    ]
+
+
 def check_latency_used(scenarios: Sequence[S], own: float) -> None:
     """Reject a sweep over ``network.latency`` that changes no link. ``own`` is the original value in seconds.
 

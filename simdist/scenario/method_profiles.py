@@ -19,6 +19,7 @@ from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.timing.compute.roofline import OPTIMIZER, ComputeModel
+from simdist.timing.compute.settings import ComputeSettings
 
 #: The keys that determine a worker's passes and its update, and those among them that only change values.
 _PASSES = re.compile(
@@ -64,13 +65,20 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
         InputError: if no method has the same passes.
     """
     own = dict(find_work(timed))
-    candidates = [(_compare(own, dict(describe_work(one.scenario))), one.seconds) for one in file.methods.values()]
-    (passes, optimizer, method, layout, _), seconds = min(candidates, key=lambda pair: [*map(len, pair[0])])
+    candidates = [(_compare(own, dict(describe_work(one.scenario))), one) for one in file.methods.values()]
+    (passes, optimizer, method, layout, _), closest = min(candidates, key=lambda pair: [*map(len, pair[0])])
     if passes:
         raise InputError(
             f"compute.profile: {file.path} was measured with {', '.join(passes[:3])}; expected the same model and "
             "batch. Measure these with `simdist measure --profile-only`, or --set compute.profile=null"
         )
+    if other_device := _describe_other_device(closest.scenario, timed.compute):
+        warnings.warn(
+            f"compute.profile: measured {other_device}, so the compute times are not those of {timed.compute.device}; "
+            "--set compute.profile=null estimates them",
+            stacklevel=1,
+        )
+    seconds = closest.seconds
     if differences := optimizer or [*method, *layout][:3]:
         result = f"that update is estimated for {timed.compute.device}" if optimizer else "the times may be off"
         warnings.warn(f"compute.profile: measured with {', '.join(differences)}, so {result}", stacklevel=1)
@@ -78,7 +86,17 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
         seconds = {key: value for key, value in seconds.items() if key[0] != OPTIMIZER}
     # A measured update includes its own codecs, but not those of another method.
     codecs = model.codecs if optimizer or method else FREE_CODEC_TIMES
-    return replace(model, profile=seconds, is_mean_profile=True, codecs=codecs)
+    return replace(model, profile=seconds, is_mean_profile=True, codecs=codecs, profiled_flops=closest.forward_flops)
+
+
+def _describe_other_device(measured: Mapping[str, Any], compute: ComputeSettings) -> str:
+    """Return where a scenario was measured, unless that can be the simulated device."""
+    settings = flatten_config(measured)
+    is_gpu = bool(compute.sheet.kernels)
+    if settings.get("engine.device") == "cpu":
+        return "on a CPU" if is_gpu else ""
+    stated = settings.get("compute.device")
+    return "" if stated == compute.device else f"on a GPU, for compute.device={stated}"
 
 
 def _compare(own: Mapping[str, str], other: Mapping[str, str]) -> list[list[str]]:

@@ -14,7 +14,8 @@ from tests.compat.test_folders import assert_same_timing, since_ninth_release
 
 call = test_folders.call
 cli = test_folders.cli
-pytestmark = since_ninth_release
+# The stored jobs simulate the default device, a GPU, and were measured on a CPU.
+pytestmark = [since_ninth_release, pytest.mark.filterwarnings("ignore:compute.profile. measured on a CPU")]
 
 
 def test_retiming_with_the_file_repeats_the_stored_times(cli, release):

@@ -32,7 +32,13 @@ def make_data():
 
 
 def scenario():
-    return Scenario(workload=DECODER, optimizer={"name": "sgd", "lr": 0.1}, lr_schedule={"warmup": 3}, steps=4)
+    return Scenario(
+        workload=DECODER,
+        optimizer={"name": "sgd", "lr": 0.1},
+        lr_schedule={"warmup": 3},
+        compute={"device": "cpu-core"},
+        steps=4,
+    )
 
 
 def sweep():

@@ -30,9 +30,11 @@ from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
 from simdist.runs.site_options import NO_SITES, SiteOptions, describe_sites
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
+from simdist.runs.timing_builders import review_backend
 from simdist.scenario.link_rates import (
     check_bandwidth_used,
     check_latency_used,
+    describe_uncrossed_bandwidth,
     explain_bandwidth_plateaus,
     find_missing_units,
     get_other_rate_settings,
@@ -205,6 +207,10 @@ def retime_run(
         notes = [describe_sites(points[0].scenario)] if sites else []
         if "network.latency" in over:
             notes += _explain_latencies([point.scenario for point in points])
+        if varies_bandwidth:
+            notes += describe_uncrossed_bandwidth(row["bottleneck_bytes_per_step"] for _, row in rows)
+        if over.keys() & {"network.collectives", "compute.device"}:
+            notes += [note for point in points for note in review_backend(point.scenario)]
         if varies_bandwidth and explained:
             durations = [
                 (point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(points, rows, strict=True)

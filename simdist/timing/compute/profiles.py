@@ -32,10 +32,15 @@ _parse_once = lru_cache(maxsize=4)(parse_yaml)
 
 
 class MethodProfile(NamedTuple):
-    """The times that ``simdist measure`` found for a scenario, which is given as plain data."""
+    """The times that ``simdist measure`` found for a scenario, which is given as plain data.
+
+    Attributes:
+        forward_flops: of one worker's step, which tell a model from its edited code. Files of release 0.8.0 lack them.
+    """
 
     scenario: Mapping[str, Any]
     seconds: Profile
+    forward_flops: float | None = None
 
 
 @dataclass(frozen=True)
@@ -101,7 +106,10 @@ def _parse_methods(entries: Any, path: str) -> dict[str, MethodProfile]:
                 (purpose, None): _parse_seconds(entry["profile"].get(purpose), f"{path}, {label}, {purpose}")
                 for purpose in (*PASSES, OPTIMIZER)
             }
-            methods[label] = MethodProfile(entry["scenario"], seconds)
+            flops = entry.get("forward_flops")
+            if not isinstance(flops, int | float | None):
+                raise InputError(f"{path}, {label}, forward_flops: got {flops!r}; expected a number")
+            methods[label] = MethodProfile(entry["scenario"], seconds, flops)
     if not methods:
         raise InputError(f"{path}, methods: got none with a profile; expected the file of a finished `simdist measure`")
     return methods

@@ -49,6 +49,7 @@ class ComputeModel:
         pass_scale: factor on the estimated time of the forward and backward passes.
         host_bytes_per_second: the rate of copies between the device and its host.
         is_mean_profile: whether ``profile`` is a mean over steps, whose passes may then differ.
+        profiled_flops: the forward FLOPs of the step that ``profile`` measured, if they are known.
         eager: the cost of unfused operators outside the passes, if the device has it.
     """
 
@@ -70,6 +71,7 @@ class ComputeModel:
     host_bytes_per_second: float = math.inf
     is_mean_profile: bool = False
     eager: EagerCosts | None = None
+    profiled_flops: float | None = None
 
     def get_worker_model(self, worker: int) -> ComputeModel:
         """Return the ``ComputeModel`` for ``worker``'s device. The caller must still apply any straggler slowdown."""
@@ -113,7 +115,7 @@ class ComputeModel:
         may cover several operations. They share that time in proportion to their roofline times (equally if all zero).
 
         Raises:
-            InputError: if the measured times name an FSDP unit that is not in the step.
+            InputError: if the measured times name an FSDP unit that is not in the step, or belong to other passes.
         """
         ops = {
             (wave, item): op
@@ -129,6 +131,8 @@ class ComputeModel:
         if any(op.purpose == "backward" for op in ops.values()):
             # Paced runs pass partial steps; all units are known only once backward has started.
             check_units(self.profile, {op.tensor for op in ops.values() if op.purpose in PASSES}, self.source)
+        if any(op.purpose == OPTIMIZER for op in ops.values()):  # a partial step has all its passes by then
+            self._check_flops(math.fsum(op.flops for op in ops.values() if op.purpose == "forward"))
         places: dict[tuple[str, str | None], list[tuple[int, int]]] = {}
         for place, op in ops.items():
             key = _profile_key(op, self.profile)
@@ -140,6 +144,14 @@ class ComputeModel:
                 share = seconds[place] / total if total > 0 else 1 / len(covered)
                 seconds[place] = self.profile[key] * share
         return seconds
+
+    def _check_flops(self, flops: float) -> None:
+        if flops and self.profiled_flops and not math.isclose(flops, self.profiled_flops, rel_tol=1e-6):
+            raise InputError(
+                f"compute.profile: {self.source} was measured with {self.profiled_flops:.4g} forward FLOPs per step "
+                f"instead of {flops:.4g}; expected the same model and batch. Measure these with `simdist measure "
+                "--profile-only`, or --set compute.profile=null"
+            )
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
         """Raise InputError if measured times (``compute.profile``) are used but forward or backward work varies.

@@ -1,0 +1,95 @@
+"""A measurement applies only to the passes, the device, the backend and the links that it measured."""
+
+import json
+
+import pytest
+
+import simdist
+from simdist.errors import InputError, RunError
+from simdist.measurement import ranks, runner
+from simdist.measurement.result_file import write_result
+from simdist.runs.builders import load_task
+from simdist.runs.retime.runner import retime_run
+from simdist.runs.timing_builders import build_compute, review_backend
+from simdist.scenario.overrides import override
+from tests.measurement.jobs import scenario
+from tests.runs.resumed_runs import call
+
+__all__ = ["call"]  # a fixture
+
+
+def apply_file(folder, measured, **entry):
+    entry |= {"scenario": measured.to_dict(), "profile": {"forward": 1, "backward": 2, "optimizer": 3}}
+    write_result(folder / "file.yaml", {"machine": {}, "methods": {"one": entry}})
+    return override(measured, {"compute.profile": str(folder / "file.yaml")})
+
+
+@pytest.mark.parametrize("factor", [0.99, 1.01])
+def test_a_profile_of_other_flops_is_refused(tmp_path, factor):
+    measured = override(scenario(), {"accumulate": 2, "compute.device": "cpu-core"})
+    flops = 2 * sum(unit.forward_flops for unit in load_task(measured).units)
+    assert simdist.plan(apply_file(tmp_path, measured, forward_flops=flops)).step_seconds == pytest.approx(6)
+    with pytest.raises(InputError, match=r"compute\.profile") as caught:
+        simdist.plan(apply_file(tmp_path, measured, forward_flops=factor * flops))
+    assert f"{flops:.4g}" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("engine", "measured", "simulated", "is_other"),
+    [
+        ("cpu", "h100", "h100", True),
+        ("cpu", "h100", "cpu-core", False),
+        ("cuda", "a100", "a100", False),
+        ("cuda", "a100", "h100", True),
+        ("cuda", "a100", "cpu-core", True),
+    ],
+)
+def test_a_profile_warns_on_another_device(tmp_path, recwarn, engine, measured, simulated, is_other):
+    profiled = apply_file(tmp_path, override(scenario(), {"engine.device": engine, "compute.device": measured}))
+    build_compute(override(profiled, {"compute.device": simulated, "compute.profile": profiled.compute.profile}))
+    assert [simulated in str(one.message) for one in recwarn] == [True] * is_other
+
+
+@pytest.mark.parametrize(
+    ("collectives", "device", "shards", "notes"),
+    [("gloo(apart=0s)", "h100", 2, 1), ("gloo", "cpu-core", 2, 0), ("nccl", "h100", 2, 0), ("gloo", "h100", 1, 0)],
+)
+def test_gloo_on_gpus_is_named(collectives, device, shards, notes):
+    changes = {"network.collectives": collectives, "compute.device": device, "mesh.shards": shards}
+    assert len(review_backend(override(scenario(), changes))) == notes
+
+
+@pytest.mark.parametrize(("site_size", "is_crossed"), [(2, False), (1, True)])
+def test_a_bandwidth_that_no_message_crosses_is_named(call, tmp_path, site_size, is_crossed):
+    network = {"topology": "sites", "site_size": site_size}
+    run = simdist.run(override(scenario(), {"mesh.shards": 2, "network": network}), tmp_path / "run", progress=False)
+    changes = {"network.bandwidth": [1e8], "network.collectives": ["gloo"], "compute.device": ["h100"]}
+    retimed = retime_run(run.folder, changes).notes
+    options = [f"--set={key}={value}" for key, [value] in changes.items()]
+    planned = json.loads(call("plan", run.folder, *options, "--json")[1])["notes"]
+    for notes in (retimed, planned):
+        assert any(note.startswith("network.bandwidth:") for note in notes) != is_crossed
+        assert any(note.startswith("network.collectives:") for note in notes)
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [("aa", 2), ("ab", 1), ("aaabbb", 3), ("abab", None), ("aab", None)])
+def test_ranks_are_counted_by_their_hosts(hosts, expected):
+    if expected is None:
+        with pytest.raises(InputError, match="RANK"):
+            ranks.count_ranks_per_host(hosts)
+    else:
+        assert ranks.count_ranks_per_host(hosts) == expected
+
+
+def test_only_torchrun_states_the_ranks_per_host(monkeypatch):
+    for key, value in {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "localhost", "LOCAL_WORLD_SIZE": "2"}.items():
+        monkeypatch.setenv(key, value)
+    assert runner.find_torchrun_placement() == ranks.Placement(1, 4, 2)
+    monkeypatch.delenv("LOCAL_WORLD_SIZE")
+    assert runner.find_torchrun_placement() == ranks.Placement(1, 4, None)
+
+
+def test_a_failed_connection_names_the_interface_variable(monkeypatch, tmp_path):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
+    with pytest.raises(RunError, match="GLOO_SOCKET_IFNAME"):
+        ranks.run_rank(ranks.Placement(0, 1, None, (tmp_path / "store").as_uri()), {"one": scenario()}, {}, tmp_path)
