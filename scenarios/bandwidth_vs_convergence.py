@@ -13,7 +13,6 @@ from typing import Any
 
 import simdist
 from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
-from simdist.files.yaml_io import parse_yaml
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
@@ -100,7 +99,7 @@ def sweep() -> Sweep:
 def choose_folder() -> str:
     """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, which has other runs."""
     file = Path(OUT, "sweep.yaml")
-    return OUT if not file.exists() or "at_size" in parse_yaml(file.read_text("utf-8"), str(file)) else f"{OUT}_ranks"
+    return OUT if not file.exists() or "\nat_size:" in file.read_text("utf-8") else f"{OUT}_ranks"
 
 
 if __name__ == "__main__":

@@ -161,7 +161,7 @@ def _report_dropped_settings(old: BaseModel, new: BaseModel, changes: Mapping[st
     """Name the engine's settings that have lost their values, other than by ``changes``."""
     lost = {f"engine.{key}": value for key, value in old if value != getattr(new, key)}
     if dropped := ", ".join(f"{key}={value}" for key, value in lost.items() if key not in changes):
-        print_notice(f"note: dropped {dropped}, which engine.name={changes['engine.name']} does not support")
+        print_notice(f"note: dropped {dropped}, which engine.name={changes['engine.name']} lacks")
 
 
 def has_default_steps(scenario: Scenario | Conditions) -> bool:

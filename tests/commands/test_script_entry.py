@@ -167,7 +167,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     answer = next(at for at, line in enumerate(lines) if line.startswith("Fastest"))
     assert answer == 6 + 2  # a line of progress for each run, and one before and after them
     assert len(lines) - answer <= 30
-    assert max(map(len, lines)) <= 100
+    assert [line for line in lines if len(line) > 100] == []
     page = Path(out.splitlines()[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
     assert len(list_folders(page.parent / "Orth-Dion-d-8/retimed")) == 10

@@ -18,6 +18,7 @@ from analysis.findings.recipes import design, outcomes
 from analysis.findings.scaling import train as scaling_study
 from scenarios import (
     bandwidth_vs_convergence,
+    encoded_optimizers,
     fsdp_optimizers,
     low_communication,
     low_communication_study,
@@ -122,8 +123,8 @@ def select_method(script, method, measured):
     return override(sweep.base, sweep.methods[method])
 
 
-def build_plain_demo_method(method, measured):
-    return override(bandwidth_vs_convergence.scenario(), {"optimizer": bandwidth_vs_convergence.BEST[method]})
+def build_plain_method(script, method, measured):
+    return override(script.scenario(), {"optimizer": script.BEST[method]})
 
 
 def list_script_claims(script, study, folder, methods, exceptions):
@@ -179,16 +180,17 @@ CLAIMS = [
         apply_momentum_form,
         {},
     ),
-    # tests/analysis/test_encoding_selection.py checks the demo's encodings, and that retuning kept these rates.
+    # tests/analysis/test_encoding_selection.py checks the encodings, and that retuning kept these rates.
     *(
         Claim(
-            "scenarios/bandwidth_vs_convergence.py",
+            f"{script.__name__.replace('.', '/')}.py",
             method,
             partial(build_tuned_method, studies.large, "alone", method),
-            partial(build_plain_demo_method, method),
+            partial(build_plain_method, script, method),
             ONE_HOP | dict.fromkeys(["steps", "lr_schedule.warmup"], "the demo is shorter"),
         )
-        for method in bandwidth_vs_convergence.BEST
+        for script in (bandwidth_vs_convergence, encoded_optimizers)
+        for method in script.BEST
     ),
     *list_script_claims(
         low_communication,

@@ -227,7 +227,7 @@ def test_edit_of_a_module_that_is_imported_by_name_is_rejected(tmp_path, monkeyp
 
     sweep(import_anew(CODE))
     del sys.modules["my_methods"]
-    with pytest.raises(InputError, match="my_methods:Rounded"):
+    with pytest.raises(InputError, match=r"my_methods(\.py)?:Rounded"):
         sweep(import_anew(CODE.replace("= 100,", "= 3,")))
 
 

@@ -14,7 +14,6 @@ from simdist.commands.options import SweepOptions, collect_overrides, example, p
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.gc_control import freeze_imports
-from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 
 if TYPE_CHECKING:
@@ -48,6 +47,7 @@ def demo(
     with freeze_imports():
         from simdist.commands.init_command import find_examples
         from simdist.commands.sweep_command import sweep_command
+        from simdist.machine.limits import count_cores
         from simdist.planner.cache_entries import caching_recordings
         from simdist.registry import load_file
         from simdist.scenario.loading import load_sweep

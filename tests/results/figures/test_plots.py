@@ -57,6 +57,7 @@ def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
     assert omitted == dict.fromkeys(
         (
             "best_by_link",
+            "time_at_two_sizes",
             "multiplier_vs_rungs",
             "nu_vs_rank",
             "loss_by_rank",
@@ -231,7 +232,7 @@ def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, t
     reasons = {name: drawn.reason for name, drawn in figures.items() if drawn.figure is None}
     assert set(reasons) == {
         "best_by_link",
-        "speedup_vs_bandwidth",
+        *("speedup_vs_bandwidth", "loss_vs_bandwidth", "time_at_two_sizes"),
         *("time_vs_bandwidth", "best_method", *SCALING_FIGURES, "pareto", "nu_vs_steps", "drift_vs_steps"),
         *("nu_vs_rank", "loss_by_rank", "data_shards", "replica_drift", "multiplier_vs_rungs"),
     }

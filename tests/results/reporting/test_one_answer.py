@@ -180,5 +180,5 @@ def test_a_report_leaves_no_figure_of_an_earlier_target(write_run, tmp_path, mon
     assert shared.read_bytes() == shared.with_name("time_vs_bandwidth.svg").read_bytes()
     shutil.copy(shared, shared.with_name("mine.svg"))
     report_command([tmp_path], None, target=0.5)
-    assert {file.stem for file in shared.parent.glob("*_vs_bandwidth.svg")} == set()
+    assert {file.stem for file in shared.parent.glob("*_vs_bandwidth.svg")} == {"loss_vs_bandwidth"}  # needs no target
     assert shared.with_name("mine.svg").exists()

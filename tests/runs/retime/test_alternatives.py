@@ -77,6 +77,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
                 "with 30% less compute time": {"compute.scale": 0.7},
                 "with 30% more compute time": {"compute.scale": 1.3},
                 "at 30 ms latency": {"network.latency": "15ms"},
+                "with TF32 matmuls": {"compute.tf32": True},
             },
         ),
         (

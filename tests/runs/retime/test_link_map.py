@@ -144,13 +144,13 @@ def test_the_summary_is_short_and_its_first_caveat_is_the_scale(comparison, caps
 def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monkeypatch):
     limits = []
 
-    def fit_patches(simulate, rates, latencies, limit):
+    def fit_links(simulate, network, workers, rates, latencies, limit):
         limits.append(limit)
         for number in range(limit if len(limits) == 1 else 0):
             simulate(1e6 + number, 0.0)
         return []
 
-    monkeypatch.setattr(link_map, "fit_patches", fit_patches)
+    monkeypatch.setattr(link_map, "fit_links", fit_links)
     monkeypatch.setattr(link_map.RunSimulator, "classify_steps", lambda self, run: None)
     monkeypatch.setattr(link_map._LinkMapper, "_simulate", lambda *args: np.ones(1))
     monkeypatch.setattr(link_map.RunSimulator, "count_work", lambda self, runs: len(runs))

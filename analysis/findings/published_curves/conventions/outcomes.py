@@ -5,6 +5,7 @@ python -m analysis.findings.published_curves.conventions.outcomes
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean
@@ -109,6 +110,7 @@ def list_page_rows(curves: Curves) -> list[str]:
 
 def main() -> None:
     """Print every series' final losses, the figures, and the decision."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     curves = read_curves(HERE / "curves.csv")
     rows = [
         [series, f"{average_final_loss(curves, series):.3f}", ", ".join(f"{x.final_loss:.3f}" for x in seeds.values())]

@@ -5,6 +5,7 @@ python -m analysis.findings.published_curves.widths.outcomes
 
 from __future__ import annotations
 
+import argparse
 import math
 from itertools import pairwise, product
 from pathlib import Path
@@ -68,6 +69,7 @@ def check_bands(share: float) -> list[bool]:
 
 def main() -> None:
     """Print the table of each target, and the seeds' multipliers."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     header = ["`beta`", "rank", *(f"width {width}" for width in design.WIDTHS), "published", "approaches", "between"]
     for share in PUBLISHED:
         print(f"To the loss that Muon has after {share:.0%} of its run:")
