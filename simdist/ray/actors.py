@@ -20,7 +20,7 @@ from simdist.engines.ipc.rendezvous import (
     open_listener,
     reject_shared_addresses,
 )
-from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
+from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost, join_first
 from simdist.machine.limits import Capacity, MemoryNeed, machine_memory
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
@@ -42,17 +42,12 @@ from simdist.ray.jemalloc import find_preload_variables
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.notices import take_notices
 from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
+from simdist.ray.waiting import POLL_SECONDS, START_SECONDS, Wait, wait_for_start
 from simdist.units import format_size
 from simdist.user_frames import describe_error, is_from_user_code
 
-#: Seconds to wait for an actor to start (its node may first have to unpack the runtime environment), and for Ray to
-#: report an actor's death after its peers have lost their connections to it.
-START_SECONDS = 300
+#: Seconds to wait for Ray to report an actor's death after its peers have lost their connections to it.
 DEATH_REPORT_SECONDS = 5
-#: Warn once after this many seconds without a reply: Ray waits forever if a firewall blocks the reply.
-SILENCE_SECONDS = 120
-#: After a signal, the nodes are probed this often, because it may have ended them too.
-PROBE_SECONDS = 1
 #: After a signal, the cluster gets this long to release the actors.
 RELEASE_SECONDS = 3
 
@@ -169,7 +164,7 @@ class ActorGroup:
     ) -> None:
         self.blocks = blocks
         self._address = normalize_address(address)
-        self._quiet = self._address is None
+        self._explains_silence = self._address is not None or has_user_connection()
         self._threads = threads
         self._memory_advice = helps
         together = count_colocated_blocks(blocks, shards)
@@ -217,11 +212,13 @@ class ActorGroup:
             remote.options(**options, max_restarts=0).remote(index, *args) for index, options in enumerate(places)
         ]
         ready_refs = [actor.__ray_ready__.remote() for actor in self._actors]
-        _, waiting = ray.wait(ready_refs, num_returns=len(ready_refs), timeout=START_SECONDS)
-        if waiting:
+        hosts = join_first([*dict.fromkeys(node.host for node in self._places.nodes)], 4)
+        wait = Wait(lambda: f"Ray to start {len(ready_refs)} actors on {hosts}; giving up after {START_SECONDS} s")
+        if waiting := wait_for_start(ready_refs, wait):
             raise InputError(
                 f"engine.actors: got {len(ready_refs)} actors, of which {len(waiting)} had not started after "
                 f"{START_SECONDS} s; expected a less busy Ray cluster, fewer actors, or less to upload (.rayignore)"
+                f"{wait.quote_reports()}"
             )
         try:
             self.wait_for(ready_refs)
@@ -315,13 +312,22 @@ class ActorGroup:
         owner = dict(zip(references, range(len(self.blocks)) if actors is None else actors, strict=True))
         pending = list(references)
         values = {}
-        last_reply = time.monotonic()
+
+        def describe() -> str:
+            self._explains_silence = False  # every later step may take as long
+            return (
+                f"a reply from Ray actor {owner[pending[0]]}; unless its work takes this long, check that all nodes "
+                "can reach Ray's worker ports on this machine and on each other"
+            )
+
+        wait = Wait(describe) if self._explains_silence else None
         while pending:
-            done, pending = ray.wait(pending, num_returns=1, timeout=min(PROBE_SECONDS, SILENCE_SECONDS))
+            done, pending = ray.wait(pending, num_returns=1, timeout=POLL_SECONDS)
             if not done:
-                self._check_silence(owner[pending[0]], time.monotonic() - last_reply)
+                self._check_nodes()
+                if wait is not None:
+                    wait.announce_if_long()
                 continue
-            last_reply = time.monotonic()
             actor = owner[done[0]]
             try:
                 value = values[done[0]] = ray.get(done[0])
@@ -339,17 +345,11 @@ class ActorGroup:
                 value.reraise(actor)
         return [values[reference] for reference in references]
 
-    def _check_silence(self, actor: int, seconds: float) -> None:
-        """Raise WorkersLost if a signal has also ended a node, and warn once if an actor takes very long to reply."""
+    def _check_nodes(self) -> None:
+        """Raise WorkersLost if a signal has also ended a node."""
         # Ray would wait for a dead head for a minute, and then end this process.
         if is_interrupted() and (gone := next(filter(None, map(probe_dead_node, set(self._places.nodes))), None)):
             raise WorkersLost(f"the Ray node {gone} no longer responds")
-        if seconds >= SILENCE_SECONDS and not self._quiet:
-            self._quiet = True
-            print_notice(
-                f"no reply from Ray actor {actor} for {SILENCE_SECONDS} s; unless a step takes this long, check that "
-                "all nodes can reach Ray's worker ports on this machine and on each other"
-            )
 
     def _convert_error(self, actor: int, cause: BaseException) -> SimdistError:
         """Convert an exception raised inside an actor to a user-facing error."""

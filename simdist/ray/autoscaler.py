@@ -13,6 +13,8 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from simdist.ray.cluster import is_client
+
 #: Seconds to wait for autoscaled nodes; cloud instances take minutes to start.
 GROW_SECONDS = 900
 
@@ -58,6 +60,8 @@ class ClusterGrowth:
         from ray._private.state import state  # Ray has no public API for the limit
         from ray.experimental.internal_kv import _internal_kv_get
 
+        if is_client():  # which cannot ask the autoscaler
+            return 0
         try:
             limits = state.get_max_resources_from_cluster_config()
         except AttributeError:  # not available in all Ray versions

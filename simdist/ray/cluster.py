@@ -4,28 +4,33 @@ from __future__ import annotations
 
 import logging
 import os
+import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from simdist.errors import InputError
 from simdist.machine.limits import count_cores
-from simdist.ray.address import find_head
+from simdist.ray.address import RayHead, find_head
 from simdist.ray.embedded import (
     EMBEDDED_RESOURCE,
     bind_to_loopback,
+    ignore_uv,
     preload_workers,
     preserve_sigterm_handler,
     shutdown_ray,
     start_embedded,
     stop_instance,
 )
-from simdist.ray.internals import patch_private
+from simdist.ray.internals import find_private
 from simdist.ray.runtime_env import build_runtime_env, upload_full_package
+from simdist.ray.waiting import Wait, announce_blocking, collect_reports, wait_for_start
 
-#: Holds the patch that hides Ray's reports while simdist is connected.
-_hidden_reports = ExitStack()
+T = TypeVar("T")
+
+#: Holds the patch that collects Ray's reports while simdist is connected.
+_collected_reports = ExitStack()
 
 
 def normalize_address(address: str | None) -> str | None:
@@ -37,6 +42,39 @@ def has_user_connection() -> bool:
     """Return whether this process is connected to a Ray that simdist did not start, whose nodes may be anywhere."""
     ray = sys.modules.get("ray")
     return ray is not None and ray.is_initialized() and EMBEDDED_RESOURCE not in ray.cluster_resources()
+
+
+def is_client() -> bool:
+    """Return whether the user's connection is a Ray Client (``ray://``), which lacks parts of Ray's interface."""
+    client = sys.modules.get("ray.util.client")
+    return client is not None and bool(client.ray.is_connected())
+
+
+def submit_to_each_node(function: Callable[[], Any]) -> dict[Any, str]:
+    """Call ``function`` on every live node that has CPUs, without reserving one; return the addresses by reference."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    task = ray.remote(function)
+    addresses = {}
+    for node in ray.nodes():
+        if node["Alive"] and node["Resources"].get("CPU"):
+            strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+            addresses[task.options(num_cpus=0, scheduling_strategy=strategy).remote()] = node["NodeManagerAddress"]
+    return addresses
+
+
+def ask_each_node(function: Callable[[], T]) -> list[T]:
+    """Return the results of :func:`submit_to_each_node`, skipping nodes that fail or do not respond in time."""
+    import ray
+
+    addresses = submit_to_each_node(function)
+    missing = wait_for_start([*addresses], Wait(lambda: "Ray to start a process on each node"))
+    answers = []
+    for reference in (one for one in addresses if one not in missing):
+        with suppress(ray.exceptions.RayError):
+            answers.append(ray.get(reference))
+    return answers
 
 
 def connect(address: str | None, actors: int) -> bool:
@@ -69,18 +107,21 @@ def connect(address: str | None, actors: int) -> bool:
     logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)
     if ray.is_initialized():
         return False
-    logging_options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
-        _set_ray_reports(shown=False)
-        start_embedded(max(count_cores(), actors), **logging_options)
+        _collect_reports()
+        with announce_blocking("the private Ray instance to start"):
+            start_embedded(max(count_cores(), actors), log_to_driver=False, logging_level=logging.ERROR)
         return True
     stop_instance()  # the address "auto" could otherwise resolve to it
     head = find_head(address)
     env = build_runtime_env()
-    _set_ray_reports(shown=False)
     try:
-        with preserve_sigterm_handler(), upload_full_package(), bind_to_loopback() if head.loopback else nullcontext():
-            ray.init(address=head.address, runtime_env=env, **logging_options)
+        with ignore_uv():
+            _attach(head, env)
+        # Under `uv run`, Ray would start every worker through uv, and try in vain on a node that lacks it.
+        if _is_under_uv() and _nodes_have_uv():
+            disconnect()
+            _attach(head, build_runtime_env())
     except ray.exceptions.RuntimeEnvSetupError as error:
         with suppress(Exception):  # close the partial connection; the relevant error is raised below
             disconnect()
@@ -115,7 +156,7 @@ def keep_connected(address: str | None, actors: int) -> Iterator[None]:
 def disconnect() -> None:
     """Disconnect from Ray. An embedded Ray keeps running for the next connection."""
     shutdown_ray()
-    _set_ray_reports(shown=True)
+    _collected_reports.close()
 
 
 def first_line(error: BaseException | None) -> str:
@@ -124,14 +165,36 @@ def first_line(error: BaseException | None) -> str:
     return lines[0] if lines else type(error).__name__
 
 
-def _set_ray_reports(shown: bool) -> None:
-    """Enable or disable Ray's verbose reports of lost processes on stdout; simdist's errors summarize them.
+def _collect_reports() -> bool:
+    """Collect Ray's reports until :func:`disconnect`, and return whether the installed Ray allows that."""
+    _collected_reports.close()
+    return _collected_reports.enter_context(collect_reports())
 
-    Ray has no setting for this, so a private function is patched. If that function is missing, the reports stay
-    enabled.
-    """
-    _hidden_reports.close()
-    if not shown:
-        _hidden_reports.enter_context(
-            patch_private("ray._private.worker", "print_to_stdstream", lambda _: lambda *args, **kwargs: None)
-        )
+
+def _attach(head: RayHead, env: dict[str, Any]) -> None:
+    import ray
+
+    # Only the nodes' logs say why a worker cannot start.
+    receives_logs = _collect_reports()
+    with (
+        announce_blocking(f"the Ray cluster at {head.address} to accept this process and the working directory"),
+        preserve_sigterm_handler(),
+        upload_full_package(),
+        bind_to_loopback() if head.loopback else nullcontext(),
+    ):
+        ray.init(address=head.address, runtime_env=env, log_to_driver=receives_logs, logging_level=logging.ERROR)
+
+
+def _is_under_uv() -> bool:
+    """Return whether Ray would pass the environment of ``uv run`` on to its workers."""
+    is_enabled = find_private("ray._private.ray_constants:RAY_ENABLE_UV_RUN_RUNTIME_ENV")
+    find_command = find_private("ray._private.runtime_env.uv_runtime_env_hook:_get_uv_run_cmdline")
+    return bool(is_enabled and find_command and find_command())
+
+
+def _nodes_have_uv() -> bool:
+    # A local function is pickled by value, so it also runs on a node that gets simdist's dependencies only from uv.
+    def has_uv() -> bool:
+        return subprocess.run("uv --version", shell=True, capture_output=True).returncode == 0
+
+    return all(ask_each_node(has_uv))

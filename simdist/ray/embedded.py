@@ -136,7 +136,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     running = _running[os.getpid()]
     if running.instance is not None and running.instance.is_reusable(cpus):
         try:
-            with preserve_sigterm_handler(), bind_to_loopback(), _ignore_uv():
+            with preserve_sigterm_handler(), bind_to_loopback(), ignore_uv():
                 ray.init(running.instance.address, **quiet)
         except BaseException:
             stop_instance()
@@ -153,7 +153,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
             bind_to_loopback(),
             disable_api_server(),
             skip_monitoring(),
-            _ignore_uv(),
+            ignore_uv(),
             _manage_processes(started, running.server.arguments if running.server else []),
         ):
             # Without "local", Ray would attach to any cluster that is running on this machine.
@@ -212,7 +212,7 @@ def _get_inherited_state() -> object:
     return dict(os.environ), folder.st_dev, folder.st_ino, threading.current_thread()
 
 
-def _ignore_uv() -> AbstractContextManager[bool]:
+def ignore_uv() -> AbstractContextManager[bool]:
     """Keep Ray from uploading the working directory and installing it for the workers, as it does under ``uv run``."""
     return patch_private("ray._private.ray_constants", "RAY_ENABLE_UV_RUN_RUNTIME_ENV", lambda _: False)
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 from simdist.machine.numerics_fingerprint import VERSIONS, NodeInfo, describe_mismatches, get_fingerprint, get_versions
-
-#: Seconds that a node may take to unpack the runtime environment and import torch.
-SURVEY_SECONDS = 300
+from simdist.ray.cluster import ask_each_node
 
 
 def describe_node() -> NodeInfo:
@@ -21,21 +18,7 @@ def describe_node() -> NodeInfo:
 
 def survey_nodes() -> list[NodeInfo]:
     """Describe every live node that has CPUs, skipping nodes that fail or do not respond in time."""
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    references = [
-        ray.remote(describe_node)
-        .options(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
-        .remote()
-        for node in ray.nodes()
-        if node["Alive"] and node["Resources"].get("CPU")
-    ]
-    nodes = []
-    for reference in ray.wait(references, num_returns=len(references), timeout=SURVEY_SECONDS)[0]:
-        with suppress(ray.exceptions.RayError):
-            nodes.append(ray.get(reference))
-    return nodes
+    return ask_each_node(describe_node)
 
 
 def describe_version_mismatch(driver: Mapping[str, str], nodes: Sequence[NodeInfo]) -> str:

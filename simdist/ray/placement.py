@@ -13,8 +13,9 @@ from simdist.errors import InputError
 from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
-from simdist.ray.cluster import has_user_connection, keep_connected, normalize_address
+from simdist.ray.cluster import has_user_connection, is_client, keep_connected, normalize_address
 from simdist.ray.failures import RayletAddress
+from simdist.ray.internals import find_private
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
 PLACE_SECONDS = 180
@@ -22,6 +23,10 @@ PATIENCE_SECONDS = 5
 
 #: Ray's smallest resource fraction.
 _UNIT = 1e-4
+
+#: Seconds that Ray may take to show released resources as free.
+_RELEASE_SECONDS = 2
+_shown_free_at = 0.0
 
 
 class ActorPlacement:
@@ -35,8 +40,8 @@ class ActorPlacement:
         threads: number of cores that each actor uses.
         device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
         embedded: whether Ray is private to this run, in which case actors may share cores.
-        squeeze: share the available CPUs instead of raising if there are too few; used to resume a run after a node is
-            lost.
+        squeeze: share the available CPUs instead of raising if too few exist or are free; used to resume a run
+            after a node is lost, and if the user has not chosen the number of actors.
         together: number of consecutive actors to colocate on one node if resources are free now; divides ``actors``.
     """
 
@@ -76,20 +81,29 @@ class ActorPlacement:
                 autoscaler_note = f"its autoscaler has {IDLE_SECONDS} s to start adding nodes; " if growing else ""
                 print_notice(
                     f"waiting for resources on the Ray cluster for {self._describe_request()}: "
-                    f"{_describe_free_resources()}; {autoscaler_note}giving up after {timeout} s"
+                    f"{describe_free_resources()}; {autoscaler_note}giving up after {timeout} s"
                 )
                 announced = True
             elif time.monotonic() > started + timeout:
                 raise InputError(
                     f"engine.actors: got {self._describe_request()}, but the Ray cluster could not place them within "
-                    f"{timeout} s: {_describe_free_resources()}; expected fewer engine.actors, or the other jobs to "
+                    f"{timeout} s: {describe_free_resources()}; expected fewer engine.actors, or the other jobs to "
                     "finish first"
                 )
             # Nodes may have joined or left in the meantime, which Ray takes a few seconds to notice.
             need = self._actor_resources()
+            if self._squeeze and not growing:
+                need = self._fit_free_cpus(need)
         order = self._assign_bundles()
         strategy = partial(PlacementGroupSchedulingStrategy, self._group)
         return [{**need, "scheduling_strategy": strategy(placement_group_bundle_index=index)} for index in order]
+
+    def _fit_free_cpus(self, need: dict[str, float]) -> dict[str, float]:
+        """Return ``need`` with a share of the CPUs that other jobs have left, or unchanged if they have left none."""
+        cpus = [node.get("CPU", 0) for node in list_free_resources() if "num_gpus" not in need or node.get("GPU")]
+        if sum(cpus) < 1:
+            return need
+        return need | {"num_cpus": min(need["num_cpus"], largest_cpu_share(cpus, self._actors))}
 
     def _try_reserve_colocated(self, need: Mapping[str, float]) -> bool:
         """Try to reserve colocated bundles, which requires large enough nodes and whole CPUs and GPUs per actor."""
@@ -134,6 +148,7 @@ class ActorPlacement:
 
         remove_placement_group(self._group)
         self._group, self._requested = None, {}
+        note_release()
 
     def _actor_resources(self) -> dict[str, float]:
         import ray
@@ -191,15 +206,37 @@ class ActorPlacement:
 
 
 def count_default_actors(device: str, address: str | None, threads: int = 1) -> int:
-    """Return the default number of actors: one per GPU or per ``threads`` CPUs, of the cluster or of this machine."""
+    """Return the default number of actors: one per GPU or per ``threads`` CPUs here, or per free one on a cluster."""
     local = max(1, torch.cuda.device_count() if device == "cuda" else count_cores() // threads)
     if normalize_address(address) is None and not has_user_connection():
         return local
     with keep_connected(address, 1):
-        if device == "cuda":
-            return max(1, int(sum(node.get("GPU", 0) for node in _nodes())))
-        # An autoscaler adds nodes only on request.
-        return sum(count_actor_slots(node, {"num_cpus": threads}) for node in _nodes()) or local
+        need = {"num_cpus": threads, **({"num_gpus": 1} if device == "cuda" else {})}
+        if device != "cuda" and not any(count_actor_slots(node, need) for node in _nodes()):
+            return local  # an autoscaler adds nodes only on request
+        return max(1, sum(count_actor_slots(node, need) for node in list_free_resources()))
+
+
+def note_release() -> None:
+    """Record that this process has just released resources, which :func:`list_free_resources` then waits for."""
+    global _shown_free_at
+    _shown_free_at = time.monotonic() + _RELEASE_SECONDS
+
+
+def list_free_resources() -> list[dict[str, float]]:
+    """Return the resources of every live node that no job holds."""
+    import ray
+
+    while time.monotonic() < _shown_free_at and _count_held_cpus():
+        time.sleep(0.1)
+    by_node = find_private("ray._private.state:available_resources_per_node")
+    return [ray.available_resources()] if by_node is None or is_client() else [*by_node().values()]
+
+
+def _count_held_cpus() -> float:
+    import ray
+
+    return float(ray.cluster_resources().get("CPU", 0) - ray.available_resources().get("CPU", 0))
 
 
 def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:
@@ -286,7 +323,8 @@ def _nodes() -> list[dict[str, float]]:
     return [node["Resources"] for node in ray.nodes() if node["Alive"]]
 
 
-def _describe_free_resources() -> str:
+def describe_free_resources() -> str:
+    """Return how many of the cluster's CPUs and GPUs are free, as a clause."""
     import ray
 
     free = ray.available_resources()

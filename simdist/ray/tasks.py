@@ -15,24 +15,33 @@ import math
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from simdist.errors import InputError, RunError
+from simdist.errors import InputError, RunError, join_first
 from simdist.machine.numerics_fingerprint import get_versions
 from simdist.machine.tempdirs import locked_tempdir
+from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, ClusterGrowth
-from simdist.ray.cluster import first_line
+from simdist.ray.cluster import first_line, is_client, submit_to_each_node
 from simdist.ray.failures import describe_loss, is_lost_error, make_runtime_env_error
 from simdist.ray.file_transfer import FileChunk, FolderReceiver, iter_folder_chunks, list_transfer_files, write_chunk
 from simdist.ray.gpu_selection import select_assigned_gpu
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
-from simdist.ray.placement import PATIENCE_SECONDS, gpu_share
+from simdist.ray.notices import take_notices
+from simdist.ray.placement import (
+    PATIENCE_SECONDS,
+    describe_free_resources,
+    gpu_share,
+    list_free_resources,
+    note_release,
+)
 from simdist.ray.shared_folder import is_shared, mark_folder
 from simdist.ray.signal_shield import set_worker_handlers
+from simdist.ray.waiting import NOTICE_SECONDS, START_SECONDS, Wait
 
 #: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
@@ -42,6 +51,7 @@ MAX_QUEUED_CHUNKS = 4
 CALLS_PER_CPU = 2
 #: Seconds that canceled tasks get to exit before they are killed.
 CANCEL_SECONDS = 10
+_STREAMING = {"num_returns": "streaming", "_generator_backpressure_num_objects": MAX_QUEUED_CHUNKS}
 
 
 @dataclass(frozen=True)
@@ -64,6 +74,17 @@ class FolderJob:
     actors: float = 0
 
 
+@dataclass(frozen=True)
+class _Notices:
+    """A task's messages for the user. Every task first sends an empty one, which shows that it has started."""
+
+    texts: Sequence[str] = ()
+
+
+#: What a task sends. Its error message comes last.
+_Output = FileChunk | _Notices | str
+
+
 @dataclass
 class _RunningCall:
     """State of a call whose task is running.
@@ -74,6 +95,8 @@ class _RunningCall:
         sent: existing files that were sent to the task.
         problem: the task's error message (empty on success), or None while it is still running.
         whole: whether the task has sent all of its output.
+        has_started: whether the task has sent anything.
+        notices: its messages for the user.
     """
 
     call: FolderJob
@@ -82,9 +105,14 @@ class _RunningCall:
     sent: frozenset[str] = frozenset()
     problem: str | None = None
     whole: bool = False
+    has_started: bool = False
+    notices: list[str] = field(default_factory=list)
 
-    def take(self, arrived: FileChunk | str) -> None:
-        if isinstance(arrived, str):
+    def take(self, arrived: _Output) -> None:
+        self.has_started = True
+        if isinstance(arrived, _Notices):
+            self.notices += arrived.texts
+        elif isinstance(arrived, str):
             self.problem, self.whole = arrived, True
         elif self.arrival:
             self.arrival.write(arrived)
@@ -98,6 +126,48 @@ class _RunningCall:
     def drop(self) -> None:
         if self.arrival:
             self.arrival.discard()
+
+
+class _Silence:
+    """The time since any of the ``running`` tasks has sent something."""
+
+    def __init__(self, running: Collection[_RunningCall]) -> None:
+        self._running = running
+        self._is_explained = False
+        self.restart()
+
+    def restart(self) -> None:
+        self._wait = Wait(self._describe)
+        self._probes: dict[Any, str] | None = None
+
+    def _describe(self) -> str:
+        self._is_explained = True
+        names = join_first([state.call.name for state in self._running], 3)
+        return f"Ray to run {names}: {describe_free_resources()}"
+
+    def check(self) -> None:
+        """Explain a long silence, unless a task is known to work. Raise InputError if a node starts no process."""
+        if not any(state.has_started for state in self._running):
+            self._wait.announce_if_long()
+            self._check_nodes()
+        elif not self._is_explained and any(state.call.actors for state in self._running):
+            self._wait.announce_if_long()  # a task's own wait for its actors is not shown
+
+    def _check_nodes(self) -> None:
+        """Tell a node that cannot start a process from one that is busy, by a task that needs no CPU."""
+        import ray
+
+        if self._probes is None and self._wait.seconds >= NOTICE_SECONDS:
+            self._probes = submit_to_each_node(lambda: None)
+        if not self._probes or self._wait.seconds < START_SECONDS:
+            return
+        if silent := ray.wait([*self._probes], num_returns=len(self._probes), timeout=PATIENCE_SECONDS)[1]:
+            nodes = join_first([self._probes[reference] for reference in silent], 4)
+            raise InputError(
+                f"got a Ray cluster on which {nodes} started no process within {START_SECONDS} s; expected nodes that "
+                "can start Python in the uploaded working directory, and reach Ray's worker ports on this machine"
+                f"{self._wait.quote_reports()}"
+            )
 
 
 def run_folder_jobs(
@@ -115,7 +185,7 @@ def run_folder_jobs(
         tell: callback for messages about lost tasks and about waiting for resources.
 
     Raises:
-        InputError: if no node is large enough for a call and no autoscaler adds one, or no node can run the call.
+        InputError: if no node is large enough for a call and no autoscaler adds one, or a node cannot start tasks.
         RunError: if the disk is full or not writable.
     """
     import ray
@@ -124,20 +194,27 @@ def run_folder_jobs(
     if shortage and not _may_grow(growth, calls):
         raise InputError(shortage)
     deadline, announced = time.monotonic() + GROW_SECONDS, False
-    options = {"max_retries": 0, "num_returns": "streaming", "_generator_backpressure_num_objects": MAX_QUEUED_CHUNKS}
+    options = {"max_retries": 0, **_STREAMING}
     into = into.absolute()
     queue = deque((call, 0) for call in sorted(calls, key=lambda call: call.actors > 0))
     running: dict[Any, _RunningCall] = {}
+    silence = _Silence(running.values())
+    # Actors give up on CPUs that stay busy, so their calls must not count on those of other jobs.
+    held = _count_foreign_cpus() if any(call.actors for call in calls) else 0
+    told: set[str] = set()
     cleanup = ExitStack()
     try:
         marker = cleanup.enter_context(mark_folder(into)) if here is None else None
         while queue or running:
-            while queue and _can_submit(queue[0][0], [state.call for state in running.values()], at_once):
+            while queue and _can_submit(queue[0][0], [state.call for state in running.values()], at_once, held):
                 call, losses = queue.popleft()
                 needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": _gpu_share(call, at_once)}
                 stream, state = _submit(call, losses, into / call.name, bool(here), marker, {**options, **needs})
                 running[stream] = state
-            ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS if shortage else None)
+            ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS)
+            if not ready and not shortage:
+                silence.check()
+                continue
             if not ready:
                 if not announced:
                     tell(f"Waiting for the cluster to grow: {shortage}")
@@ -147,7 +224,9 @@ def run_folder_jobs(
                 shortage = _describe_unschedulable(calls)
                 if shortage and not _may_grow(growth, calls):
                     raise InputError(f"{shortage}, and the autoscaler is not adding nodes")
+                silence.restart()
                 continue
+            silence.restart()
             stream = ready[0]
             state = running[stream]
             loss = _advance(stream, state)
@@ -159,6 +238,9 @@ def run_folder_jobs(
                 queue.appendleft((state.call, state.losses + 1))
                 continue
             state.settle()
+            for text in (text for text in state.notices if text not in told):
+                told.add(text)
+                print_notice(text)
             yield state.call.name, state.problem or (f"its task {loss} (after {RETRIES} retries)" if loss else "")
     except OSError as error:
         raise RunError(f"results could not be written to {into}: {error}") from error
@@ -167,6 +249,7 @@ def run_folder_jobs(
         for state in running.values():
             state.drop()
         cleanup.close()
+        note_release()
 
 
 def _submit(
@@ -180,18 +263,22 @@ def _submit(
     state = _RunningCall(call, losses, FolderReceiver(folder), list_transfer_files(folder))
     chunks = [ray.put(piece) for piece in iter_folder_chunks(folder)]
     task = ray.remote(_run_remote).options(**options)
+    if is_client():
+        whole = {key: value for key, value in options.items() if key not in _STREAMING}
+        task = ray.remote(_run_for_client).options(**whole)
     return task.remote(call.fill, call.name, chunks, get_versions(), marker), state
 
 
-def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
+def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[_Output]:
     """Call ``fill(folder)`` on the final output folder, and yield its error message (empty on success)."""
     _prepare_process()
+    yield _Notices()
     yield fill(folder)
 
 
 def _run_remote(
     fill: Callable[[Path], str], name: str, before: Sequence[Any], driver: Mapping[str, str], marker: Path | None = None
-) -> Iterator[FileChunk | str]:
+) -> Iterator[_Output]:
     """Run ``fill`` in a temporary folder, then yield the folder's chunks and finally the error message.
 
     Args:
@@ -202,8 +289,10 @@ def _run_remote(
     import ray
 
     _prepare_process()
+    yield _Notices()
     if marker is not None and is_shared(marker):
-        yield describe_version_mismatch(driver, [describe_node()]) or fill(marker.parent / name)
+        problem = describe_version_mismatch(driver, [describe_node()]) or fill(marker.parent / name)
+        yield from (_Notices(take_notices()), problem)
         return
     with locked_tempdir() as temp_root:
         folder, written = temp_root / name, set()
@@ -213,7 +302,14 @@ def _run_remote(
             written.add(piece[0])
         problem = describe_version_mismatch(driver, [describe_node()]) or fill(folder)
         yield from iter_folder_chunks(folder)
-    yield problem
+    yield from (_Notices(take_notices()), problem)
+
+
+def _run_for_client(*arguments: Any) -> list[Any]:
+    """Return references to all outputs of :func:`_run_remote`, because a Ray Client cannot receive a stream."""
+    import ray
+
+    return [ray.put(output) for output in _run_remote(*arguments)]
 
 
 def _prepare_process() -> None:
@@ -234,7 +330,8 @@ def _advance(stream: Any, state: _RunningCall) -> str | None:
     import ray
 
     try:
-        state.take(ray.get(next(stream)))
+        for reference in ray.get(stream) if is_client() else [next(stream)]:
+            state.take(ray.get(reference))
     except StopIteration:
         state.problem = state.problem or "the task ended without a result"
     except ray.exceptions.RuntimeEnvSetupError as error:
@@ -266,10 +363,19 @@ def _cancel(streams: Sequence[Any]) -> None:
         for stream in pending:
             ray.cancel(stream, force=force)
         if pending and seconds:
-            _, pending = ray.wait([stream.completed() for stream in pending], num_returns=len(pending), timeout=seconds)
+            ends = pending if is_client() else [stream.completed() for stream in pending]
+            _, pending = ray.wait(ends, num_returns=len(pending), timeout=seconds)
 
 
-def _can_submit(call: FolderJob, others: Sequence[FolderJob], at_once: int | None) -> bool:
+def _count_foreign_cpus() -> float:
+    """Return the CPUs that other jobs hold, while this one runs no task."""
+    import ray
+
+    free = sum(node.get("CPU", 0) for node in list_free_resources())
+    return float(ray.cluster_resources().get("CPU", 0) - free)
+
+
+def _can_submit(call: FolderJob, others: Sequence[FolderJob], at_once: int | None, held: float) -> bool:
     import ray
 
     if not others:
@@ -280,7 +386,7 @@ def _can_submit(call: FolderJob, others: Sequence[FolderJob], at_once: int | Non
     # If the autoscaler's limit is unknown, more calls are submitted as nodes join.
     cpus: float = max(ray.cluster_resources().get("CPU", 0), max_cpus if math.isfinite(max_cpus) else 0)
     if call.actors:
-        return call.actors + sum(other.actors or other.cpus for other in others) <= cpus
+        return call.actors + sum(other.actors or other.cpus for other in others) <= cpus - held
     return len(others) < max(1, math.ceil(CALLS_PER_CPU * cpus))
 
 

@@ -274,7 +274,7 @@ def list_saved_cohorts(scenario: Scenario, checkpoint: Checkpoint | None) -> lis
 
     Stacked states resume only in the same groups, whereas the default number of actors depends on the cluster.
     """
-    if checkpoint is None or scenario.engine.actors or scenario.engine.workers_per_actor:
+    if checkpoint is None or not _has_default_actors(scenario):
         return None
     mesh = checkpoint.scenario["mesh"]
     is_same_mesh = (mesh["replicas"], mesh["shards"]) == (scenario.mesh.replicas, scenario.mesh.shards)
@@ -328,7 +328,7 @@ def build_engine(
             threads=resolve_num_threads(scenario),
             stacking=StackingMode(stacked, engine.chunk),
             address=ray_address,
-            squeeze=squeeze,
+            squeeze=squeeze or _has_default_actors(scenario),
             ports=engine.ports,
             transport=engine.transport,
             needs=_list_needs(scenario, job, blocks),
@@ -387,7 +387,7 @@ def build_event_engine(
             device=engine.device,
             threads=resolve_num_threads(scenario),
             address=ray_address,
-            squeeze=squeeze,
+            squeeze=squeeze or _has_default_actors(scenario),
             needs=[estimate_memory(scenario, len(block)) for block in blocks],
         )
     if engine.name == "stacked" and engine.threads is None:
@@ -397,13 +397,17 @@ def build_event_engine(
     return local
 
 
+def _has_default_actors(scenario: Scenario) -> bool:
+    return not (scenario.engine.actors or scenario.engine.workers_per_actor)
+
+
 def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> list[range]:
     """Return the range of workers assigned to each Ray actor."""
     from simdist.ray.placement import count_default_actors
 
     engine = scenario.engine
     # Counting a cluster's resources requires a connection, which an explicit number of actors makes unnecessary.
-    address = None if engine.actors or engine.workers_per_actor else ray_address
+    address = ray_address if _has_default_actors(scenario) else None
     default = count_default_actors(engine.device, address, resolve_num_threads(scenario))
     if engine.stacked and scenario.lockstep:
         default = count_stackable_blocks(scenario.workers, scenario.mesh.shards, default)

@@ -328,8 +328,9 @@ def test_actor_restart_rejects_edited_code(project: Path, address: str, file: st
 def test_unresponsive_actor_is_logged_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(ray_actors, "SILENCE_SECONDS", 0.01)
+    monkeypatch.setattr("simdist.ray.waiting.NOTICE_SECONDS", 0.01)
+    monkeypatch.setattr(ray_actors, "POLL_SECONDS", 0.01)
     with keep_connected(address, 1):
         late = ray.remote(lambda: __import__("time").sleep(0.3)).remote()
         assert ray_actors.ActorGroup([range(1)], "cpu", address).wait_for([late]) == [None]
-    assert capsys.readouterr().err.count("actor 0 for 0.01 s") == 1
+    assert capsys.readouterr().err.count("Ray actor 0") == 1

@@ -27,6 +27,7 @@ def describe(monkeypatch):
         totals = {kind: sum(node.get(kind, 0) for node in nodes) for kind in ("CPU", "GPU")}
         monkeypatch.setattr(ray, "nodes", lambda: [{"Resources": node, "Alive": True} for node in nodes])
         monkeypatch.setattr(ray, "cluster_resources", lambda: totals)
+        monkeypatch.setattr(placement, "list_free_resources", lambda: nodes)
         monkeypatch.setattr(ClusterGrowth, "_query_limit", lambda self, kind: limits.get(kind, 0))
 
     return set_cluster

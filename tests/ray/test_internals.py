@@ -60,5 +60,5 @@ def test_missing_module_is_skipped(monkeypatch, tmp_path):
     for given in ("auto", "127.0.0.1:6379"):
         assert address.find_head(given).address == given
     assert runtime_env.measure_upload_sizes(tmp_path, []) == {}
-    cluster._set_ray_reports(shown=False)
-    cluster._set_ray_reports(shown=True)
+    assert not cluster._collect_reports()
+    assert not cluster._is_under_uv()

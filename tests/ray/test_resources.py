@@ -39,7 +39,24 @@ def test_default_actors_follow_the_cpus(monkeypatch, address, is_connected, cpus
     monkeypatch.setattr(placement, "has_user_connection", lambda: is_connected)
     monkeypatch.setattr(placement, "keep_connected", lambda *_: nullcontext())
     monkeypatch.setattr(placement, "_nodes", lambda: [{"CPU": count} for count in cpus])
+    monkeypatch.setattr(placement, "list_free_resources", placement._nodes)
     assert placement.count_default_actors("cpu", address, threads) == expected
+
+
+@pytest.mark.parametrize(
+    ("device", "threads", "free", "expected"),
+    [
+        ("cpu", 1, [{"CPU": 3}, {"CPU": 1.5}], 4),
+        ("cpu", 2, [{"CPU": 3}, {"CPU": 1}], 1),
+        ("cpu", 1, [{}, {}], 1),
+        ("cuda", 1, [{"CPU": 4, "GPU": 2}, {"GPU": 4}], 2),
+    ],
+)
+def test_default_actors_leave_out_what_other_jobs_hold(monkeypatch, device, threads, free, expected):
+    monkeypatch.setattr(placement, "keep_connected", lambda *_: nullcontext())
+    monkeypatch.setattr(placement, "_nodes", lambda: [{"CPU": 4, "GPU": 4}] * 2)
+    monkeypatch.setattr(placement, "list_free_resources", lambda: free)
+    assert placement.count_default_actors(device, "head:1", threads) == expected
 
 
 def test_only_a_ray_that_simdist_started_counts_as_embedded(monkeypatch):
@@ -56,7 +73,7 @@ def test_uv_run_uploads_nothing_to_the_embedded_ray(monkeypatch):
     monkeypatch.setattr(uv_runtime_env_hook, "_get_uv_run_cmdline", lambda: ["uv", "run", "simdist"])
     monkeypatch.setattr(uv_runtime_env_hook, "hook", lambda _: {"working_dir": "."})
     assert worker._maybe_modify_runtime_env(None, False) == {"working_dir": "."}
-    with embedded._ignore_uv():
+    with embedded.ignore_uv():
         assert worker._maybe_modify_runtime_env(None, False) is None
 
 
