@@ -9,6 +9,7 @@ from simdist.commands.options import SweepOptions
 from simdist.commands.report_command import report_command
 from simdist.machine.progress_bars import show_progress_bars
 from simdist.named_config import to_plain_data
+from simdist.runs.sweep.launcher import use_cluster
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import KINDS
 from simdist.studies.settings import StudySettings
@@ -26,7 +27,11 @@ def study_command(study: StudySettings, out: Path | None, options: SweepOptions)
         InputError: before anything is trained.
         RunError: when runs failed.
     """
-    folder = out or Path("runs") / study.name
+    with use_cluster(options.ray_address, options.parallel):
+        return _run_and_report(study, out or Path("runs") / study.name, options)
+
+
+def _run_and_report(study: StudySettings, folder: Path, options: SweepOptions) -> dict[str, Any]:
     with SweepProgress(not options.quiet, apart=options.as_json, brief=not options.verbose) as board:
         publish = Exporter(options.track, board.warn_once)
         run_study(study, folder, options.parallel, options.ray_address, board=board, publish=publish)

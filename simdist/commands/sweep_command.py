@@ -23,7 +23,7 @@ from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.runs.retime.grids import count_networks, retime_trained
 from simdist.runs.sweep import runner
 from simdist.runs.sweep.failures import format_failures
-from simdist.runs.sweep.launcher import open_launcher
+from simdist.runs.sweep.launcher import open_launcher, use_cluster
 from simdist.runs.sweep.naming import LABEL, label_differences, shorten_keys
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.runs.sweep.runner import PointOutcome
@@ -47,6 +47,13 @@ def sweep_command(
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
         RunError: if any run failed.
     """
+    with use_cluster(options.ray_address, options.parallel):
+        return _run_and_report(sweep, out, options, retime, report)
+
+
+def _run_and_report(
+    sweep: Sweep, out: str | None, options: SweepOptions, retime: Mapping[str, list[Any]], report: bool
+) -> dict[str, Any]:
     points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
     networks = count_networks(scenarios, retime)

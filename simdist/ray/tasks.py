@@ -292,7 +292,8 @@ def _run_remote(
     yield _Notices()
     if marker is not None and is_shared(marker):
         problem = describe_version_mismatch(driver, [describe_node()]) or fill(marker.parent / name)
-        yield from (_Notices(take_notices()), problem)
+        yield _Notices(take_notices())
+        yield problem
         return
     with locked_tempdir() as temp_root:
         folder, written = temp_root / name, set()
@@ -302,7 +303,8 @@ def _run_remote(
             written.add(piece[0])
         problem = describe_version_mismatch(driver, [describe_node()]) or fill(folder)
         yield from iter_folder_chunks(folder)
-    yield from (_Notices(take_notices()), problem)
+    yield _Notices(take_notices())
+    yield problem
 
 
 def _run_for_client(*arguments: Any) -> list[Any]:

@@ -11,12 +11,13 @@ from typing import Any
 
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.parallel_calls import start_call
 from simdist.machine.progress_bars import track
 from simdist.named_config import to_plain_data
 from simdist.results.compare.assumptions import format_changes, list_changes, split_request
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
+from simdist.results.compare.link_map import LinkMap
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.batch_sizes import read_mean_batch_size
@@ -27,14 +28,14 @@ from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.alternatives import list_alternatives
 from simdist.runs.retime.bucket_costs import note_costly_buckets
 from simdist.runs.retime.crossovers import refine_crossovers
-from simdist.runs.retime.inputs import read_shown_config
+from simdist.runs.retime.inputs import list_read_folders, read_shown_config
 from simdist.runs.retime.link_map import map_links
 from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.retime.report_bottlenecks import add_bottlenecks
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
-from simdist.studies.report_cache import LINK_MAP, ONE_SITE, load_or_compute
+from simdist.studies.report_cache import LINK_MAP, ONE_SITE, load_or_compute, load_or_start
 from simdist.studies.second_size import start_second_size
 
 #: the most points of a requested grid, other than the first, under which the conclusion is tested
@@ -98,11 +99,12 @@ def build_comparison(
         whole = compare_by_rung(paths, by, compare_race)
         if add_second_size is not None:
             add_link_map = start_link_map(whole)
-            if rungs := {rung: _explain(race, requests[tuple(race.runs)]) for rung, race in whole.rungs.items()}:
+            waits = {rung: _start_explaining(race, requests[tuple(race.runs)]) for rung, race in whole.rungs.items()}
+            if rungs := {rung: wait() for rung, wait in waits.items()}:
                 largest = [*rungs.values()][-1]
                 whole = replace(largest, rungs=rungs, unfinished=whole.unfinished, by_workers=whole.by_workers)
             else:
-                whole = _explain(whole, requests[tuple(whole.runs)])
+                whole = _start_explaining(whole, requests[tuple(whole.runs)])()
             whole = add_second_size(add_link_map(whole))
         by_workers = {
             title: {workers: refine_size(size) for workers, size in sizes.items()}
@@ -112,7 +114,7 @@ def build_comparison(
 
 
 def start_link_map(comparison: Comparison) -> Callable[[Comparison], Comparison]:
-    """Start simulating other links on another core, if several choices compete.
+    """Start simulating other links on another core or node, if several choices compete.
 
     Returns:
         A function that adds their times to the comparison, or else the reason why there are none.
@@ -120,33 +122,63 @@ def start_link_map(comparison: Comparison) -> Callable[[Comparison], Comparison]
     if comparison.lacks_losses or count_choices(comparison) < 2:
         return lambda completed: completed
 
-    def load() -> dict[str, Any]:
-        labels = [(method.label, len(method.runs)) for method in comparison.shown]
-        inputs = [labels, repr(comparison.target), comparison.timings.common]
-        compute = partial(map_links, comparison)
+    def start() -> Callable[[], LinkMap]:
+        wait = start_call(partial(_map_or_explain, comparison), list_read_folders(comparison.shown_runs))
+
+        def get_map() -> LinkMap:
+            if isinstance(result := wait(), str):
+                raise InputError(result)
+            return result
+
+        return get_map
+
+    labels = [(method.label, len(method.runs)) for method in comparison.shown]
+    inputs = [labels, repr(comparison.target), comparison.timings.common]
+    load = load_or_start(LINK_MAP, comparison.shown_runs, inputs, start)
+
+    def add(completed: Comparison) -> Comparison:
         try:
-            return {"link_map": load_or_compute(LINK_MAP, comparison.shown_runs, inputs, compute)}
-        except SimdistError as error:
-            return {"link_obstacle": str(error).partition(";")[0]}
+            return replace(completed, link_map=load())
+        except InputError as error:
+            return replace(completed, link_obstacle=str(error).partition(";")[0])
 
-    wait = start_forked(load)
-    return lambda completed: replace(completed, **wait())
+    return add
 
 
-def _explain(comparison: Comparison, requested: Sequence[Callable[[], Comparison]]) -> Comparison:
-    """Add the bottlenecks, and the conclusion under the other requested settings and the usual other assumptions."""
+def _map_or_explain(comparison: Comparison) -> LinkMap | str:
+    """Return an obstacle instead of raising it, for which the simulations would be repeated in the caller's process."""
+    try:
+        return map_links(comparison)
+    except SimdistError as error:
+        return str(error)
+
+
+def _start_explaining(
+    comparison: Comparison, requested: Sequence[Callable[[], Comparison]]
+) -> Callable[[], Comparison]:
+    """Start the simulations that explain a conclusion, and return a function that waits for them.
+
+    Its comparison has the bottlenecks, and the conclusion under the other requested settings and the usual assumptions.
+    """
+    reads = list_read_folders(comparison.shown_runs)
+    with_bottlenecks = start_call(partial(add_bottlenecks, comparison), reads, forks=False)
     if count_choices(comparison) < 2:
-        return add_bottlenecks(comparison)
-    asked = [_describe_requested(comparison, compare()) for compare in requested[:MAX_REQUESTED_ALTERNATIVES]]
-    if omitted := len(requested[MAX_REQUESTED_ALTERNATIVES:]):
-        obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
-        asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
-    usual = [
-        one
-        for one in list_alternatives(comparison)
-        if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
-    ]
-    return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+        return with_bottlenecks
+    list_usual = start_call(partial(list_alternatives, comparison), reads, forks=False)
+
+    def finish() -> Comparison:
+        asked = [_describe_requested(comparison, compare()) for compare in requested[:MAX_REQUESTED_ALTERNATIVES]]
+        if omitted := len(requested[MAX_REQUESTED_ALTERNATIVES:]):
+            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+        usual = [
+            one
+            for one in list_usual()
+            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+        ]
+        return replace(with_bottlenecks(), alternatives=[*asked, *usual])
+
+    return finish
 
 
 def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:

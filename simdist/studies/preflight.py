@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from simdist.errors import Diverged, InputError, SimdistError
+from simdist.errors import InputError, SimdistError
 from simdist.machine.tempdirs import locked_tempdir
-from simdist.results.io.schemas import read_steps
+from simdist.results.io.schemas import read_steps, read_summary
 from simdist.runs import runner
 from simdist.runs.observers import SweepObserver
-from simdist.runs.retime.runner import retime_run
+from simdist.runs.retime.runner import retime_runs
 from simdist.runs.sweep.progress import format_time_left
+from simdist.runs.sweep.runner import Launcher, Point, make_sequential_launcher
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.studies.budgets import count_trained_steps
@@ -46,23 +47,17 @@ def format_estimate(estimate: StudyEstimate, methods: int, parallel: int | None)
     return f"{methods} methods, {runs} runs{several}: about {duration}"
 
 
-def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimate:
+def rehearse(study: StudySettings, methods: Sequence[Candidate], launch: Launcher | None = None) -> StudyEstimate:
     """Train each method for a few steps, simulate it on the study's networks, and estimate the study's total cost.
+
+    Args:
+        launch: trains the methods on a cluster. By default, this process trains them.
 
     Raises:
         InputError: if a method fails.
     """
     runs, seconds = [0, 0], [0.0, 0.0]
-    for method in methods:
-        with locked_tempdir() as scratch:
-            try:
-                trial, reported = _estimate_wall_times(method.scenario, scratch / "run", study.networks)
-            except SimdistError as error:
-                # Drop hints that refer to the temporary folder, which is about to be deleted.
-                message = "\n".join(line for line in describe_error(error).splitlines() if str(scratch) not in line)
-                raise InputError(
-                    f"method {method.label!r} failed in a {DRY_RUN_STEPS}-step dry run: {message or error}"
-                ) from None
+    for method, (trial, reported) in zip(methods, _run_dry(study, methods, launch), strict=True):
         reported *= count_trained_steps(method.scenario, study.budgets) / method.scenario.steps
         least, most = (0, 0) if method.search is None else method.search.run_count_range
         for bound, tuning_runs in enumerate((least, most)):
@@ -71,16 +66,41 @@ def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimat
     return StudyEstimate((runs[0], runs[1]), (seconds[0], seconds[1]))
 
 
-def _estimate_wall_times(scenario: Scenario, folder: Path, networks: Mapping[str, list[Any]]) -> tuple[float, float]:
-    """Estimate the wall time of a tuning trial (evaluated once) and of a final run from a few steps."""
-    steps = min(scenario.steps, max(DRY_RUN_STEPS, scenario.schedule.cycle))
-    try:
-        runner.run(override(scenario, {"steps": steps}), out=folder, progress=SweepObserver().begin("", steps))
-    except Diverged:  # Not an error: the first value of a grid may well be too large.
-        pass
-    else:
-        if networks:
-            retime_run(folder, networks)
+def _run_dry(study: StudySettings, methods: Sequence[Candidate], launch: Launcher | None) -> list[tuple[float, float]]:
+    """Return the result of :func:`_estimate_wall_times` for each method."""
+    by_name = {f"dry run {number}": method for number, method in enumerate(methods, 1)}
+    points = [Point(name=name, changes={}, scenario=_shorten(one.scenario)) for name, one in by_name.items()]
+    times = {}
+    with locked_tempdir() as scratch:
+        outcomes = (launch or make_sequential_launcher(runner.run))(points, scratch, SweepObserver())
+        # On a cluster, a retiming would wait for the CPUs of the tasks whose results nobody takes meanwhile.
+        for point, message in [*outcomes] if launch else outcomes:
+            method = by_name[point.name]
+            folder = scratch / point.name
+            # Divergence is not an error: the first value of a grid may well be too large.
+            has_diverged = read_summary(folder).get("status") == "diverged"
+            try:
+                if study.networks and not message:
+                    retime_runs([folder], study.networks)
+            except SimdistError as error:
+                message = describe_error(error)
+            if message and not has_diverged:
+                # Drop hints that refer to the temporary folder, which is about to be deleted.
+                brief = "\n".join(line for line in message.splitlines() if str(scratch) not in line)
+                raise InputError(
+                    f"method {method.label!r} failed in a {DRY_RUN_STEPS}-step dry run: {brief or message}"
+                )
+            times[point.name] = _estimate_wall_times(method.scenario, folder)
+            shutil.rmtree(folder)  # it may hold a large model
+    return [times[name] for name in by_name]
+
+
+def _shorten(scenario: Scenario) -> Scenario:
+    return override(scenario, {"steps": min(scenario.steps, max(DRY_RUN_STEPS, scenario.schedule.cycle))})
+
+
+def _estimate_wall_times(scenario: Scenario, folder: Path) -> tuple[float, float]:
+    """Estimate the wall time of a tuning trial (evaluated once) and of a final run from the dry run in ``folder``."""
     wall = read_steps(folder / "steps.parquet")["wall_seconds"]
     if len(wall) < DRY_RUN_STEPS:
         return (float(wall[-1]) * scenario.steps / len(wall),) * 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, NamedTuple, TypeVar, get_type_hints
@@ -16,16 +15,13 @@ from simdist.planner.cache_entries import build_key, is_caching, parse_steps, re
 from simdist.results.compare.link_map import LinkMap, MethodTimes
 from simdist.results.compare.link_surface import Patch
 from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.config_diff import flatten_config
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.run_reader import Run
-from simdist.runs.code_hash import find_references
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.retime.inputs import read_shown_config
+from simdist.runs.retime.inputs import names_outside_inputs, read_shown_config
 from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.timing_config import Conditions
-from simdist.settings import is_built_in
 
 T = TypeVar("T")
 
@@ -46,15 +42,28 @@ def load_or_compute(kind: CachedKind, runs: Iterable[Run], inputs: object, compu
 
     Nothing is cached for runs that name code or files from outside simdist, since those may change.
     """
+    return load_or_start(kind, runs, inputs, lambda: compute)()
+
+
+def load_or_start(
+    kind: CachedKind, runs: Iterable[Run], inputs: object, start: Callable[[], Callable[[], T]]
+) -> Callable[[], T]:
+    """Like :func:`load_or_compute`, for a computation that ``start`` begins. Both return a function that waits."""
     parts = [_identify(part) for run in runs for part in (run, *run.budgets)] if is_caching() else [None]
     if None in parts:
-        return compute()
+        return start()
     key = build_key(kind.name, parts, inputs)
-    result: T | None = read_entry(key, kind.parse)
-    if result is None:
-        result = compute()
+    stored: T | None = read_entry(key, kind.parse)
+    if stored is not None:
+        return lambda: stored
+    wait = start()
+
+    def wait_and_store() -> T:
+        result = wait()
         write_entry(key, kind.serialize(result))
-    return result
+        return result
+
+    return wait_and_store
 
 
 def _identify(run: Run) -> list[object] | None:
@@ -63,11 +72,9 @@ def _identify(run: Run) -> list[object] | None:
         hashes = [hashlib.sha256((run.recorded_path / name).read_bytes()).hexdigest() for name in _RUN_FILES]
     except (InputError, OSError):  # the simulation reports it
         return None
-    data = {**run.saved, **settings.to_dict()}
-    has_files = any(os.path.isabs(str(value).removeprefix("file:")) for value in flatten_config(data).values())
-    if has_files or find_references(data) or not (is_built_in(settings.network) and is_built_in(settings.overlap)):
+    if names_outside_inputs(settings, run.saved):
         return None
-    return [run.label, repr(data), *hashes]
+    return [run.label, repr({**run.saved, **settings.to_dict()}), *hashes]
 
 
 def _serialize_patches(patches: Sequence[Patch]) -> list[Any]:

@@ -19,6 +19,7 @@ from typing import Any
 
 from simdist.errors import InputError, RunError
 from simdist.files.folder_format import RUNGS_FOLDER, find_run_folders
+from simdist.machine.parallel_calls import has_cluster
 from simdist.machine.signals import handle_signals
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, is_vacant
@@ -92,7 +93,8 @@ def run_study(
         # A study that had no rungs before has the results of its base rung at the top.
         moved = [out / RUNGS_FOLDER / rung.name for rung in rungs if rung.is_base and list_plain_results(out)]
         if new := [folder for folder in studies if folder not in moved and is_vacant(folder)]:
-            estimate = rehearse(study, [method for folder in new for method in methods[folder]])
+            untried = [method for folder in new for method in methods[folder]]
+            estimate = rehearse(study, untried, carry_out if has_cluster() else None)
             board.print_line(format_estimate(estimate, len(study.methods), parallel))
             if parallel is None and ray_address is None:
                 board.show_speed_hint(suggest_faster_options(scenarios, estimate.runs[0], estimate.seconds[0]))

@@ -18,8 +18,8 @@ from typing import Any
 
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import RUNGS_FOLDER
-from simdist.machine.forked_call import map_on_two_cores
 from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.parallel_calls import map_calls
 from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
@@ -300,7 +300,7 @@ def embed_figures(figures: Sequence[ReportFigure], folder: Path) -> dict[str, di
     """Save the drawn figures, and return their ``svg`` and ``pdf`` as data URLs by name, for a self-contained page."""
     drawn = {one.name: one.figure for one in figures if one.figure is not None}
     images = {}
-    rendered = map_on_two_cores(render_figure, [*drawn.values()], "Saving figures")
+    rendered = map_calls(render_figure, [*drawn.values()], "Saving figures")
     for name, files in zip(drawn, rendered, strict=True):
         write_figure_files(files, folder / name)
         images[name] = {

@@ -5,6 +5,7 @@ The rest of the scenario is ignored, so its optimizer, workload and codecs are n
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,13 +17,16 @@ from simdist.compat.exact_chunks import pin_exact_chunks
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for
+from simdist.machine.parallel_calls import Reads, has_cluster
 from simdist.registry import to_absolute_import_path
 from simdist.results.compare.link_use import CONNECTIONS_KEY
+from simdist.results.config_diff import flatten_config
 from simdist.results.io.operation_log import ProgramFile, StepCycle, read_program
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
+from simdist.runs.code_hash import find_references
 from simdist.runs.replay.core import open_recording
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.resume_validation import TIMING_SECTIONS
@@ -32,6 +36,7 @@ from simdist.scenario.method_profiles import ProfiledConditions, describe_work
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.scenario.validation_errors import validate_settings
+from simdist.settings import is_built_in
 
 
 def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
@@ -74,6 +79,25 @@ def read_shown_config(run: Run, given: Mapping[str, Iterable[Any]] | None = None
         settings = override(settings, {key: data[key] for key in TIMING_SECTIONS if key in data})
     shared = {CONNECTIONS_KEY: run.connections} if run.connections else {}
     return override(settings, {**run.changes, **shared})
+
+
+def names_outside_inputs(settings: Conditions, others: Mapping[str, Any] = {}) -> bool:
+    """Return whether timing settings, or the ``others`` as plain data, name code or files from outside simdist."""
+    data = {**others, **settings.to_dict()}
+    has_files = any(os.path.isabs(str(value).removeprefix("file:")) for value in flatten_config(data).values())
+    is_custom = not (is_built_in(settings.network) and is_built_in(settings.overlap))
+    return has_files or is_custom or bool(find_references(data))
+
+
+def list_read_folders(runs: Iterable[Run]) -> Reads:
+    """Return the folders that simulations of ``runs`` read, or None if those need more or are to stay here."""
+    parts = [part for run in runs for part in (run, *run.budgets)]
+    try:
+        if not has_cluster() or any(names_outside_inputs(read_shown_config(part)) for part in parts):
+            return None
+    except InputError:  # the simulation reports it
+        return None
+    return {part.recorded_path for part in parts}
 
 
 def was_launched(run: Path) -> bool:

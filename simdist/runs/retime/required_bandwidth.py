@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from simdist.communication.descriptors import StepOps
@@ -17,6 +18,7 @@ from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.parallel_calls import start_call
 from simdist.machine.progress_bars import track
 from simdist.results.compare.comparison import Comparison
 from simdist.results.io.batch_sizes import read_mean_batch_size
@@ -34,7 +36,13 @@ from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import RoutingCache, open_recording
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
-from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_shown_config, reject_time_overflow
+from simdist.runs.retime.inputs import (
+    list_read_folders,
+    read_recording,
+    read_repeated_steps,
+    read_shown_config,
+    reject_time_overflow,
+)
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import depends_on_bandwidth
@@ -61,7 +69,8 @@ MAX_SHAPES_ONLY_WAVES = 30_000
 def tabulate_method_utilization(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilizationTable:
     """Return the utilization table for the first seed of each method in ``comparison``."""
     runs = [replace(run, label=label) for label, run in comparison.first_runs.items()]
-    return tabulate_utilization(runs, changes)
+    reads = None if changes else list_read_folders(runs)  # overrides may name files or code
+    return start_call(partial(tabulate_utilization, runs, changes), reads, forks=False)()
 
 
 @disable_full_gc()

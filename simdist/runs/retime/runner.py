@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, join_first
 from simdist.files.folder_format import RUNGS_FOLDER, infer_format, read_json_or_empty
 from simdist.files.yaml_io import dump_yaml
-from simdist.machine.forked_call import map_on_two_cores
+from simdist.machine.parallel_calls import Reads, has_cluster, map_calls
 from simdist.machine.progress_bars import track
 from simdist.named_config import to_plain_data
 from simdist.network.route_latency import count_latencies, format_latency
@@ -25,7 +26,7 @@ from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
-from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
+from simdist.runs.retime.inputs import names_outside_inputs, read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
 from simdist.runs.site_options import NO_SITES, SiteOptions, describe_sites
@@ -87,21 +88,28 @@ def _write_retimed(
         InputError: if ``folder`` contains something other than an earlier ``simdist retime`` result.
     """
     summary = recorded.summarize(priced)
+    with _replace_retiming(folder, first=first) as draft:
+        (draft / "network.yaml").write_text(settings, encoding="utf-8")
+        recorded.steps.write(draft / "steps.parquet", priced.columns)
+        priced.table.write(draft / "ledger.parquet", *priced.times)
+        if priced.trace is not None:
+            priced.trace.write(draft / "trace.json", brief)
+        write_json(draft / "summary.json", summary)
+    return summary
+
+
+@contextmanager
+def _replace_retiming(folder: Path, *, first: bool) -> Iterator[Path]:
+    """Yield a draft that then replaces ``folder``; see :func:`_write_retimed`."""
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with lock_folder(folder.parent, LOCK_TIMEOUT_SECONDS):  # concurrent commands may write the same folder
             _check_output_folder(folder, with_siblings=first)
             with atomic_folder(folder) as draft:
-                (draft / "network.yaml").write_text(settings, encoding="utf-8")
-                recorded.steps.write(draft / "steps.parquet", priced.columns)
-                priced.table.write(draft / "ledger.parquet", *priced.times)
-                if priced.trace is not None:
-                    priced.trace.write(draft / "trace.json", brief)
-                write_json(draft / "summary.json", summary)
+                yield draft
                 _copy_user_files(folder, draft)
     except OSError as error:
         raise unwritable_error(folder, error) from error
-    return summary
 
 
 @dataclass(frozen=True)
@@ -135,10 +143,35 @@ class RetimingResults:
 
 
 def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str]:
-    """Apply :func:`retime_run` to each run, on two cores and with brief traces, and return the distinct notes."""
-    # A retiming replaces its folder atomically, so it is safe to repeat if the second process fails.
-    notes = map_on_two_cores(lambda run: retime_run(run, over, brief=True).notes, runs, "Retiming")
-    return [*dict.fromkeys(note for own in notes for note in own)]
+    """Apply :func:`retime_run` to each run, in parallel and with brief traces, and return the distinct notes."""
+    notes: list[str] = []
+    # A retiming replaces its folder atomically, so it is safe to repeat if another process fails.
+    retime = partial(_retime_briefly, over, has_cluster())
+    for own, folders in map_calls(retime, runs, "Retiming", partial(_list_reads, over)):
+        notes += own
+        for index, (folder, files) in enumerate(folders.items()):
+            with _replace_retiming(folder, first=index == 0) as draft:
+                for name, contents in files.items():
+                    (draft / name).write_bytes(contents)
+    return [*dict.fromkeys(notes)]
+
+
+def _retime_briefly(
+    over: Mapping[str, list[Any]], may_be_copy: bool, run: Path
+) -> tuple[Sequence[str], dict[Path, dict[str, bytes]]]:
+    """Return a retiming's notes and, if ``run`` may be a node's copy, the written files by folder and name."""
+    results = retime_run(run, over, brief=True)
+    folders = results.folders if may_be_copy else ()
+    files = {one: {file.name: file.read_bytes() for file in one.iterdir() if file.name in _WRITTEN} for one in folders}
+    return results.notes, files
+
+
+def _list_reads(over: Mapping[str, list[Any]], run: Path) -> Reads:
+    with suppress(InputError):  # the retiming reports it
+        saved = read_timing_config(run)
+        if not any(map(names_outside_inputs, [saved, *(point.scenario for point in expand_grid(saved, over))])):
+            return [run]
+    return None
 
 
 def retime_run(

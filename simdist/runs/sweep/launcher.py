@@ -8,6 +8,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from simdist.machine.parallel_calls import has_cluster
 from simdist.results.io.schemas import read_summary
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.observers import SweepObserver
@@ -18,6 +19,28 @@ from simdist.runs.sweep.speed_hint import suggest_faster_options
 if TYPE_CHECKING:
     from simdist.runs.session import PublishFn
     from simdist.scenario import Scenario
+
+
+@contextmanager
+def use_cluster(ray_address: str | None, parallel: int | None) -> Iterator[None]:
+    """Within the block, stay connected to a cluster, if there is one, and let it retime and simulate for reports.
+
+    The user's own connection counts as a cluster only for ``parallel`` runs, like in :func:`open_launcher`.
+
+    Raises:
+        InputError: if the cluster cannot be used.
+    """
+    from simdist.ray.cluster import has_user_connection, keep_connected, normalize_address
+
+    is_remote = normalize_address(ray_address) is not None or ((parallel or 1) > 1 and has_user_connection())
+    if has_cluster() or not is_remote:
+        yield
+        return
+    with keep_connected(ray_address, 1):
+        from simdist.ray.calls import run_calls_as_tasks  # imports Ray, whose settings connecting has just made
+
+        with run_calls_as_tasks():
+            yield
 
 
 @contextmanager
@@ -57,7 +80,8 @@ def open_launcher(
         launch = make_sequential_launcher(run_point)
         if parallel is None:
             launch = partial(_launch_with_hint, launch)
-    with ExitStack() as stack:
+    # This rejects an unreachable cluster before anything is written.
+    with use_cluster(ray_address, parallel), ExitStack() as stack:
 
         @cache
         def open_ray() -> None:
@@ -67,14 +91,12 @@ def open_launcher(
         def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
             if not todo:  # do not start Ray if every point is already finished
                 return iter(())
-            if on_ray and not open_ray.cache_info().currsize:
+            if on_ray and not has_cluster() and not open_ray.cache_info().currsize:
                 board.set_phase("starting Ray")
                 open_ray()
                 board.set_phase("")
             return launch(todo, out, board)
 
-        if ray_address is not None and on_ray:
-            open_ray()  # reject an unreachable cluster before anything is written
         yield carry_out
 
 
