@@ -155,12 +155,12 @@ INTERNAL_MEMBERS = {
     "RunEstimate": "recorded_steps bucket_summary",
     "Scenario": "effective_accumulate_sync",
     "Task": "expert_split label_counter streaming_obstacle shares_module read_initial page_params "
-    "estimate_activation_bytes",
+    "estimate_activation_bytes draws_initial list_classes",
     "Topology": "evens_chunks",
-    "Transformers": "trace_module",
+    "Transformers": "trace_module hash_inputs hub_models commits with_commits",
     "Unit": "operators",
     "Worker": "compute_pass",
-    "Workload": "list_user_functions",
+    "Workload": "list_user_functions hash_inputs",
 }
 
 

@@ -7,7 +7,9 @@ import math
 import os
 import platform
 import warnings
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -20,15 +22,20 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from simdist.errors import InputError
 from simdist.machine.limits import count_cores
+from simdist.machine.numerics_fingerprint import VERSIONS, describe_mismatches, get_versions
 from simdist.machine.terminal import print_notice
 from simdist.measurement.compute_clock import ComputeClock, combine_ranks, read_wall_clock
 from simdist.measurement.links import fit_network, time_collectives
 from simdist.measurement.methods import Window, prepare_scenario
 from simdist.measurement.result_file import edit_result
 from simdist.measurement.trainer import Trainer
-from simdist.runs.builders import select_device
+from simdist.runs.builders import load_task, select_device
+from simdist.runs.code_hash import hash_user_code
+from simdist.runs.input_consistency import capture_tensors
+from simdist.runs.start_state import StartState, check_commits, check_start, describe_start, pin_commits
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.scenario.stored_models import attach_commits, get_commits
 
 T = TypeVar("T")
 #: Returns the scenario of each method by label. Each process calls it, because scenarios may name a file's own classes.
@@ -36,6 +43,7 @@ MethodLoader = Callable[[], Mapping[str, Scenario]]
 
 #: Under torchrun, the other ranks wait while rank 0 simulates.
 _TIMEOUT = timedelta(hours=1)
+_TORCHRUN_ADDRESS = "env://"
 _IO_COUNTERS = Path("/proc/self/io")
 
 
@@ -45,7 +53,7 @@ class Placement(NamedTuple):
     rank: int
     ranks: int
     ranks_per_host: int
-    address: str = "env://"
+    address: str = _TORCHRUN_ADDRESS
 
 
 def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping[str, Window], out: Path) -> None:
@@ -60,6 +68,11 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
     if len(sizes := set(_gather(place.ranks_per_host))) > 1:
         raise InputError(f"--nproc-per-node: got {sorted(sizes)}; expected the same number on all hosts")
     windows = _gather(windows)[0]
+    commits = _gather({label: get_commits(pin_commits(methods[label])) for label in windows if not place.rank})[0]
+    methods = {label: attach_commits(methods[label], commits[label]) for label in windows}
+    if place.address == _TORCHRUN_ADDRESS:  # the other kind of ranks are forks of one process
+        for label, window in windows.items():
+            _check_same_start(prepare_scenario(methods[label], window.steps), place.rank)
     tables = time_collectives(device, place.ranks_per_host) if place.ranks > 1 else []
     if place.rank == 0:
         with edit_result(out) as result:
@@ -84,6 +97,47 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
                 result["methods"][label] |= found
     dist.barrier()  # a rank that exits early would cut off the others' last messages
     dist.destroy_process_group()
+
+
+def _check_same_start(scenario: Scenario, rank: int) -> None:
+    """Raise InputError on every rank if one has other versions, code, data or initial weights than rank 0."""
+    place = f"rank {rank} on {platform.node()}"
+    if mismatch := describe_mismatches(_gather((place, get_versions())), VERSIONS):
+        raise InputError(f"got ranks whose versions differ: {mismatch}; expected the same versions on all hosts")
+    tensors = _gather(None if rank else capture_tensors(scenario))[0]
+
+    def build() -> tuple[StartState, dict[str, str]]:
+        if tensors is not None and rank:
+            tensors.install(scenario.workload.list_user_functions())
+        task = load_task(scenario)
+        hashes = {"the data": task.data_hash, **hash_user_code(scenario.to_dict())}
+        return describe_start(scenario, task, place), hashes
+
+    with _fail_together(scenario, place):
+        own, hashes = build()
+    # The other ranks have got the tensors that rank 0 has cached.
+    expected, expected_hashes = _gather((replace(own, may_be_cached=False), hashes))[0]
+    with _fail_together(scenario, place):
+        if changed := ", ".join(name for name, digest in hashes.items() if expected_hashes.get(name, digest) != digest):
+            raise InputError(f"{changed}: got different contents than on {expected.place}; expected the same")
+        if warning := check_start(expected, own, lambda: build()[0]):
+            print_notice(warning)
+
+
+@contextmanager
+def _fail_together(scenario: Scenario, place: str) -> Iterator[None]:
+    """Raise the first rank's InputError from the block on all ranks, which would otherwise wait for that one."""
+    problem = ""
+    try:
+        try:
+            yield
+        except InputError:
+            check_commits(get_commits(scenario), place)
+            raise
+    except InputError as error:
+        problem = f"{place}: {error}"
+    if problem := next(filter(None, _gather(problem)), ""):
+        raise InputError(problem)
 
 
 def profile_alone(scenario: Scenario, window: Window) -> dict[str, Any]:

@@ -34,11 +34,14 @@ from simdist.measurement.result_file import choose_result_path, edit_result, wri
 from simdist.optim.automatic_buckets import sends_buckets
 from simdist.results.io.environment import describe_machine
 from simdist.runs.builders import build_engine, build_job, load_task
+from simdist.runs.start_state import pin_commits
 from simdist.runs.timing_builders import build_step_simulator
+from simdist.runs.user_code import watch_user_code
 from simdist.scenario import Scenario
 from simdist.scenario.network_file import read_network_file
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import check_optimizer_fits
+from simdist.scenario.stored_models import describe_model
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, chooses_buckets
 
@@ -70,9 +73,12 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
         run_rank(place, methods, {}, Path())
         return None
     out = choose_result_path(out)
+    with watch_user_code():
+        methods = {label: pin_commits(scenario) for label, scenario in methods.items()}
     windows, skipped = _select_methods(methods, periods, place.ranks if place else None, profile_only)
     entries = {
-        label: {"window": window._asdict(), "scenario": methods[label].to_dict()} for label, window in windows.items()
+        label: {"window": window._asdict(), "scenario": methods[label].to_dict(), **describe_model(methods[label])}
+        for label, window in windows.items()
     }
     scenarios = {label: prepare_scenario(methods[label], window.steps) for label, window in windows.items()}
     simulated = {} if profile_only else {label: _simulate(scenarios[label], windows[label]) for label in windows}

@@ -33,6 +33,7 @@ from simdist.ray.tasks import FolderJob, run_folder_jobs
 _LIBRARIES = ("matplotlib", "networkx", "pyarrow", "pydantic")
 _SENT_SUFFIXES = (".json", ".parquet", ".yaml")
 _RESULT_FILE = "result.pickle"
+_CloudPickler: Any = cloudpickle.CloudPickler
 
 
 @contextmanager
@@ -134,7 +135,7 @@ class _Call:
         return ""
 
 
-class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc, name-defined] # Ray has no types for it
+class _Pickler(_CloudPickler):  # type: ignore[misc] # its base has no types
     """A pickler that writes the ``anchors``, and paths below the ``folders``, as indices into those lists.
 
     Args:
@@ -154,7 +155,7 @@ class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc, name-defined] # 
         self._renamed = renamed
 
     def persistent_id(self, value: Any) -> tuple[Any, ...] | None:
-        kind = type(value)
+        kind: Any = type(value)
         if kind is str:
             text = value
             for old, new in self._renamed.items() if "/" in value else ():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import glob
 import os
 import pickle
+import platform
 import re
 import stat
 from collections import defaultdict
@@ -283,7 +284,14 @@ def format_node_name() -> str:
     """Return a description of the current Ray node for error messages."""
     import ray
 
-    return f"the Ray node {ray.util.get_node_ip_address()}"
+    return f"the Ray node {ray.util.get_node_ip_address()} ({platform.node()})"
+
+
+def get_node_id() -> str:
+    """Return Ray's ID of the current node."""
+    import ray
+
+    return str(ray.get_runtime_context().get_node_id())
 
 
 def _was_uploaded() -> bool:

@@ -35,7 +35,6 @@ from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.program.exchange_options import ExchangeOptionsProgram
 from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.ray.notices import post_notice
-from simdist.ray.runtime_env import explain_missing_uploads
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs, build_for_actors
 from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
@@ -450,18 +449,18 @@ def _build_pacer(scenario: Scenario) -> PacingCallback:
     return Pacer(build_step_simulator(scenario), time.monotonic, guard_long_sleeps(time.sleep))
 
 
-@explain_missing_uploads()
 def _job_in_actor(
     inputs: DriverInputs, workers: int = 1, pads_stacks: bool = False, streams: bool = False
 ) -> tuple[Scenario, Job]:
-    # The driver has chosen for all actors, whose machines may differ.
-    scenario = override(inputs.load_scenario(), {"engine.streaming": streams})
-    require_determinism(scenario.engine.deterministic)  # for the life of the actor
-    inputs.install_tensors(scenario)
-    task = build_task(scenario, hosts_workers=True, shares_process=workers > 1, store_name=inputs.store_name)
-    inputs.check(scenario, task)
-    # The driver pads stacks if the checkpoint that it resumes has padded ones.
-    job = replace(build_job(scenario, task), pads_stacks=pads_stacks)
+    with inputs.explain_errors():
+        # The driver has chosen for all actors, whose machines may differ.
+        scenario = override(inputs.load_scenario(), {"engine.streaming": streams})
+        require_determinism(scenario.engine.deterministic)  # for the life of the actor
+        inputs.install_tensors(scenario)
+        build = functools.partial(build_task, scenario, hosts_workers=True, shares_process=workers > 1)
+        # The driver pads stacks if the checkpoint that it resumes has padded ones.
+        job = replace(build_job(scenario, build(store_name=inputs.store_name)), pads_stacks=pads_stacks)
+        inputs.check(scenario, job.task, lambda: build_job(scenario, build()).task)
     return scenario, _stream_if_requested(scenario, job, workers, post_notice)
 
 

@@ -57,6 +57,13 @@ def hash_dependencies(module: ModuleType, name: str) -> dict[str, str]:
     return _DependencyHasher(vars(module)).run(name)
 
 
+def find_packages(module: ModuleType, name: str) -> set[str]:
+    """Return the top-level packages of the modules, classes and functions that a definition depends on."""
+    hasher = _DependencyHasher(vars(module))
+    hasher.run(name)
+    return {str(module).partition(".")[0] for module in hasher.modules}
+
+
 def is_user_namespace(namespace: Mapping[str, Any]) -> bool:
     """Return whether a module's globals are those of a notebook, a script or a file that is not installed."""
     package = str(namespace.get("__name__")).partition(".")[0]
@@ -87,6 +94,8 @@ class _DependencyHasher:
         self._global_generators = {id(x) for x in global_generators()}
         self._path = ""
         self._kinds: set[str] = set()
+        #: The names of the modules of what the search has met.
+        self.modules: set[str | None] = set()
 
     def run(self, name: str) -> dict[str, str]:
         # Two objects can have one name, such as a redefined class and the class of an older instance.
@@ -107,6 +116,8 @@ class _DependencyHasher:
 
     def _expand(self, x: Any) -> Any:
         """Queue the named parts of ``x``, and return a description of the rest."""
+        if has_type(x, (type, FunctionType)):
+            self.modules.add(x.__module__)
         parts = _list_named_parts(x)
         if parts is None:
             return self._describe(x)
@@ -155,6 +166,7 @@ class _DependencyHasher:
         return self._describe_class(kind), contents
 
     def _describe_class(self, kind: type) -> str:
+        self.modules.add(kind.__module__)
         if _is_user_code(kind):
             self._add(self._qualify(kind.__qualname__, vars(sys.modules[kind.__module__])), kind)
         return kind.__qualname__
@@ -170,7 +182,9 @@ class _DependencyHasher:
             self._add(f"{self._path}[{len(self._seen)}]", x)
             return "code"
         if has_type(x, ModuleType):
-            return (get_attributes(x) or {}).get("__name__")
+            self.modules.add(name := (get_attributes(x) or {}).get("__name__"))
+            return name
+        self.modules.add(x.__module__)
         # A library's decorator or factory may hold the user's function.
         held = vars(x).get("__wrapped__") or (x.__defaults__, _read_closure(x))
         return x.__module__, x.__qualname__, self._describe(held)

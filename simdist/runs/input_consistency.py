@@ -1,4 +1,4 @@
-"""Checks that every process of a run reads the same data and code as the driver, the process that launched it.
+"""Checks that every process of a run has the same code, data and model as the driver, which launched it.
 
 Inputs can differ if a path refers to a different file on another node, if part of a folder was not uploaded, or if a
 file was edited before lost actors were restarted.
@@ -11,27 +11,28 @@ import os
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from simdist.errors import InputError
+from simdist.errors import InputError, trap_exit
 from simdist.machine.import_times import get_import_time, is_edited_since_import
 from simdist.machine.terminal import print_notice
 from simdist.ray.notices import post_notice
-from simdist.ray.runtime_env import PACKAGE, PortableConfig, format_node_name
+from simdist.ray.runtime_env import PACKAGE, PortableConfig, explain_missing_uploads, format_node_name
 from simdist.registry import MAIN, hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.user_state import get_store_name
+from simdist.runs.start_state import StartState, check_commits, check_start, describe_start
+from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
-from simdist.scenario.stored_models import attach_config, get_attached_config
-from simdist.workloads.rng import checksum
+from simdist.scenario.stored_models import attach_commits, attach_config, get_attached_config, get_commits
+from simdist.settings import is_built_in
 from simdist.workloads.user_objects.module_isolation import return_objects
 from simdist.workloads.user_objects.shared_tensors import SharedTensors
 from simdist.workloads.workload import Task
@@ -51,8 +52,10 @@ class DriverInputs:
         files: hashes of the timing inputs (graphs, traces and profiles) and of the schedule's, by path.
         model: the configuration of the model, if it comes from a stored run.
         tensors: the weights of the modules that a ``module`` workload builds outside its model function.
-        initial: checksums of a module's initial parameters, by name.
+        start: the model that the driver has built, if it has.
         store_name: the name under which the processes of a machine share an offloaded model.
+        commits: the commit of each model or tokenizer from huggingface.co.
+        inputs: the result of :func:`hash_inputs`, if the driver builds no model.
     """
 
     config: PortableConfig
@@ -62,14 +65,18 @@ class DriverInputs:
     files: Mapping[str, str]
     model: Mapping[str, Any] | None = None
     tensors: SharedTensors | None = None
-    initial: Mapping[str, int] = field(default_factory=dict)
+    start: StartState | None = None
     store_name: str | None = None
+    commits: Mapping[str, str] = field(default_factory=dict)
+    inputs: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def from_task(cls, scenario: Scenario, task: Task) -> DriverInputs:
         """Like :meth:`from_scenario`, for processes that must build the same task as the driver has."""
         inputs = cls.from_scenario(scenario, task.data_hash, _captured.get(task) if task.shares_module else None)
-        return replace(inputs, initial=_sample_initial(scenario, task), store_name=get_store_name(task))
+        # The nodes get the tensors that the driver has cached.
+        start = replace(describe_start(scenario, task, "the driver"), may_be_cached=False)
+        return replace(inputs, start=start, store_name=get_store_name(task))
 
     @classmethod
     def from_scenario(cls, scenario: Scenario, data: str | None, tensors: SharedTensors | None = None) -> DriverInputs:
@@ -85,20 +92,25 @@ class DriverInputs:
         imported = {path: _hash_imported(path, get_import_time(names.get(path, ""))) for path in paths}
         named = map(Path, PortableConfig.pack({key: plain[key] for key in (*TIMING_SECTIONS, "schedule")}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
-        tensors = tensors or _capture_tensors(scenario)
-        return cls(config, data, _hash_code(scenario), imported, files, get_attached_config(scenario), tensors)
+        tensors = tensors or capture_tensors(scenario)
+        model = get_attached_config(scenario)
+        return cls(config, data, _hash_code(scenario), imported, files, model, tensors, commits=get_commits(scenario))
 
     def load_scenario(self) -> Scenario:
         """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
-        return attach_config(Scenario.from_dict(self.config.unpack()), self.model)
+        return attach_commits(attach_config(Scenario.from_dict(self.config.unpack()), self.model), self.commits)
 
     def install_tensors(self, scenario: Scenario) -> None:
         """Give the user's modules in this process the driver's weights. Raise InputError if that is not possible."""
         if self.tensors is not None and (functions := scenario.workload.list_user_functions()):
             self.tensors.install(functions)
 
-    def check(self, scenario: Scenario, task: Task | None) -> None:
-        """Raise InputError if this node's data or code differs from the driver's. Warn if its weights do."""
+    def check(self, scenario: Scenario, task: Task | None, build_again: Callable[[], Task] | None = None) -> None:
+        """Raise InputError if this node's code, data or model differs from the driver's.
+
+        Args:
+            build_again: returns a second task like ``task``, for :func:`simdist.runs.start_state.check_start`.
+        """
         if mismatches := ", ".join(self._find_mismatches(scenario, task)):
             raise InputError(
                 f"{mismatches}: got different contents on {format_node_name()} than on the driver; expected the same "
@@ -106,17 +118,29 @@ class DriverInputs:
                 "node. Look for files that changed after launch, that .gitignore or .rayignore exclude from the "
                 "upload, or that differ at a path outside the working directory"
             )
-        own = _sample_initial(scenario, task) if task and self.initial else {}
-        if changed := [name for name, value in own.items() if self.initial.get(name) != value]:
-            post_notice(
-                f"warning: workload.model: {changed[0]!r} starts from other values in a Ray actor than on the driver, "
-                "so this run cannot be reproduced on another engine; expected a function that gives the same weights "
-                "in every call: load a cached part under torch.random.fork_rng()"
-            )
+        if self.start is not None and task is not None and build_again is not None:
+            describe = partial(describe_start, scenario, place=format_node_name())
+            if warning := check_start(self.start, describe(task), lambda: describe(build_again())):
+                post_notice(warning)
+
+    @contextmanager
+    def explain_errors(self) -> Iterator[None]:
+        """Name this node, and the commit or upload that it lacks, if that is why the block fails."""
+        try:
+            with explain_missing_uploads():
+                yield
+        except InputError:
+            check_commits(self.commits, format_node_name())
+            raise
 
     def _find_mismatches(self, scenario: Scenario, task: Task | None) -> Iterator[str]:
+        workload = self.config.data["workload"]
         if task is not None and self.data not in (None, task.data_hash):
-            yield f"the data of {self.config.data['workload'].get('corpus') or 'the workload'}"
+            yield f"the data of {workload.get('corpus') or 'the workload'}"
+        for name, digest in hash_inputs(scenario).items() if self.inputs else ():
+            if self.inputs.get(name, digest) != digest:
+                sources = (workload[key] for key in ("model", "corpus", "dataset") if key in workload)
+                yield f"{name} ({', '.join(sources)})"
         yield from (name for name, digest in _hash_code(scenario).items() if self.code.get(name, digest) != digest)
         here, loaded = self.config.local_path, _user_module_files()
         for path, expected in self.imported.items():
@@ -130,14 +154,15 @@ def build_for_actors(scenario: Scenario, build: Callable[[], Task]) -> Task:
 
     If the model function fills a cache here, then it also does in each actor, and draws the same random numbers.
     """
-    tensors = _capture_tensors(scenario)
+    tensors = capture_tensors(scenario)
     task = build()
     if tensors and task.shares_module:
         _captured[task] = tensors
     return task
 
 
-def _capture_tensors(scenario: Scenario) -> SharedTensors | None:
+def capture_tensors(scenario: Scenario) -> SharedTensors | None:
+    """Return the tensors that the workload's functions refer to, for other processes, or None if there are none."""
     if functions := scenario.workload.list_user_functions():
         # The functions may be importable only on the nodes. If not, the error is reported there.
         with suppress(InputError):
@@ -145,11 +170,15 @@ def _capture_tensors(scenario: Scenario) -> SharedTensors | None:
     return None
 
 
-def _sample_initial(scenario: Scenario, task: Task) -> dict[str, int]:
-    """Return a checksum of the first row of each initial parameter of a user's module."""
-    if not (task.shares_module and scenario.workload.list_user_functions()):
+def hash_inputs(scenario: Scenario) -> dict[str, str]:
+    """Return hashes of a workload's data and files as far as this process can read them without building a model."""
+    if not is_built_in(scenario.workload):
         return {}
-    return {spec.name: checksum(task.read_initial(spec)[:1]) for unit in task.units for spec in unit.params}
+    try:
+        with trap_exit(InputError), preserve_user_state():
+            return scenario.workload.hash_inputs(scenario.seed, scenario.torch_dtype)
+    except Exception:  # the data may exist only on the nodes; if not, the run reports the error there
+        return {}
 
 
 def _name_user_modules() -> dict[str, str]:

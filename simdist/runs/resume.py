@@ -31,12 +31,14 @@ from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run, run
+from simdist.runs.start_state import StartState, describe_start, pin_commits, review_resumed_start
 from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import describe_model, restore_model
+from simdist.schedules import Job
 
 
 def resume(
@@ -155,6 +157,7 @@ def resume_locked(
         environment = {**environment, CHUNKS_KEY: True}
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
+        scenario = pin_commits(scenario)
         job, simulator = prepare_run(scenario)
         if needs_padding(folder, scenario, job) and (padding := find_former_padding(folder, scenario)):
             scenario = override(scenario, padding)
@@ -181,15 +184,33 @@ def resume_locked(
     changed = [key for key, names in code.certain.items() if names or key.startswith(f"{MAIN}:")]
     remarks = [*(f"{code.describe(key)} since the run started" for key in changed), *code.doubts]
     job = replace(job, notes=(*job.notes, *(f"warning: {remark}" for remark in remarks)))
+    job, environment = _compare_start(folder, scenario, job, environment)
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
-    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes), **describe_model(scenario)}
+    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
     outdated = (
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )
     recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated, changed_code=changed)
     execute_run(scenario, job, simulator, recorder, progress, ray_address, hooks, changes=changes)
     return True
+
+
+def _compare_start(
+    folder: Path, scenario: Scenario, job: Job, environment: Mapping[str, Any]
+) -> tuple[Job, dict[str, Any]]:
+    """Return the job with warnings about a changed model or library, and the environment with the run's start."""
+    stored = StartState.from_environment(environment)
+    own = describe_start(scenario, job.task, "the driver")
+    model = describe_model(scenario)
+    if stored is not None and not own.list_changed(stored) and own.libraries == stored.libraries:
+        return job, {**environment, **model}
+    if CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:  # every step runs again
+        return job, {**environment, **model, **own.to_environment()}
+    if stored is None:  # an earlier release has started the run, perhaps from another commit
+        model.get("model", {}).pop("commits", None)
+    warnings = () if stored is None else review_resumed_start(stored, own)
+    return replace(job, notes=(*job.notes, *warnings)), {**environment, **model}
 
 
 def _keep_lockstep(scenario: Scenario, folder: Path) -> Scenario:

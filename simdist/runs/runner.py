@@ -31,6 +31,7 @@ from simdist.runs.folder import create_run_folder
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
 from simdist.runs.session import Session
+from simdist.runs.start_state import describe_start, pin_commits
 from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
@@ -74,6 +75,7 @@ def run(
         preload_workers()
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
+        scenario = pin_commits(scenario)
         job, simulator = prepare_run(scenario)
         # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
         environment = _describe_environment(scenario, job)
@@ -139,6 +141,7 @@ def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
         "notes": list(job.notes),
         **describe_partition(scenario, job.task),
         **describe_model(scenario),
+        **describe_start(scenario, job.task, "the driver").to_environment(),
     }
 
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import platform
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -25,17 +26,19 @@ from simdist.compat.import_paths import add_file_keys
 from simdist.errors import join_first
 from simdist.registry import MAIN, find_loaded_files, find_main_file
 from simdist.runs.code_hash import Reference, find_references, hash_user_code
-from simdist.runs.dependency_hash import CODE, KINDS, VALUE, hash_dependencies, is_user_namespace
+from simdist.runs.dependency_hash import CODE, KINDS, VALUE, find_packages, hash_dependencies, is_user_namespace
 from simdist.workloads.user_objects.module_isolation import return_objects
 
+T = TypeVar("T")
 #: The hashes of one definition's dependencies, by name.
 Hashes = dict[str, str]
 
 
 class _Pinned(threading.local):
-    """The hashes that hold until the outermost :func:`watch_user_code` ends, or None outside it."""
+    """The hashes and values that hold until the outermost :func:`watch_user_code` ends, or None outside it."""
 
     hashes: dict[Reference, Hashes] | None = None
+    values: dict[Hashable, Any] | None = None
 
 
 _pinned = _Pinned()
@@ -54,10 +57,12 @@ def watch_user_code(known: Mapping[Reference, Hashes] = {}) -> Iterator[None]:
         yield
         return
     pinned = _pinned.hashes = dict(known)
+    _pinned.values = {}
     try:
         yield
     finally:
         _pinned.hashes = None
+        _pinned.values = None
         for reference, before in pinned.items():
             if module := _find_module(reference):
                 _modified.setdefault(module, {}).update(_find_modified(module, reference, before))
@@ -75,6 +80,24 @@ def pin_user_code(scenario: Mapping[str, Any]) -> dict[Reference, Hashes]:
                     hashes[name] = found
             pinned[reference] = {name: digest for name, digest in hashes.items() if digest is not None}
     return {reference: pinned[reference] for reference in references if reference in pinned}
+
+
+def pin_value(key: Hashable, find: Callable[[], T]) -> T:
+    """Return ``find()``, or what it has returned for ``key`` since the outermost :func:`watch_user_code` began."""
+    values = {} if _pinned.values is None else _pinned.values
+    if key not in values:
+        values[key] = find()
+    found: T = values[key]
+    return found
+
+
+def list_reached_packages(scenario: Mapping[str, Any]) -> set[str]:
+    """Return the top-level packages that the loaded definitions of a scenario refer to."""
+    packages: set[str] = set()
+    for reference in find_references(scenario):
+        if module := _find_module(reference):
+            packages |= pin_value(reference, partial(find_packages, module, reference.name))
+    return packages
 
 
 def describe_user_code(scenario: Mapping[str, Any]) -> dict[str, Any]:

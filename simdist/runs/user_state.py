@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import nullcontext
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -15,9 +16,20 @@ from simdist.settings import is_built_in
 from simdist.workloads.module_adapter.model_store import ModelStore
 from simdist.workloads.user_objects.scope import back_up, call_on_exit, undo_on_exit
 from simdist.workloads.user_objects.scope import preserve_user_state as preserve_user_state
-from simdist.workloads.workload import Task
+from simdist.workloads.workload import Task, Workload
 
 _store_names: WeakKeyDictionary[Task, str] = WeakKeyDictionary()
+#: How often this process has built a model with each function or class of the user.
+_builds: Counter[object] = Counter()
+
+
+def is_built_again(scenario: Scenario) -> bool:
+    """Return whether the user's code has built the scenario's model more than once in this process."""
+    return _builds[_get_builder(scenario.workload)] > 1
+
+
+def _get_builder(workload: Workload) -> object:
+    return workload.list_user_functions().get("model") if is_built_in(workload) else type(workload)
 
 
 def get_store_name(task: Task) -> str:
@@ -40,6 +52,8 @@ def build_workload(
     """
     workload = scenario.workload
     build = partial(workload.build, scenario.seed, scenario.torch_dtype, device)
+    if builder := _get_builder(workload):
+        _builds[builder] += 1
     store = ModelStore(store_name)
     if offloads:
         from simdist.workloads.module_adapter.offloading import build_offloaded

@@ -1,8 +1,9 @@
 """The resolved configuration of a ``transformers`` model, kept under ``model`` in a run's ``environment.json``.
 
 A scenario only names its model. The files behind that name, the defaults of transformers and the way in which simdist
-applies overrides can all change, so a scenario that is loaded from a run folder carries the stored configuration. It
-is not a setting: ``scenario.yaml`` and comparisons omit it, and a change of the model's settings drops it.
+applies overrides can all change, so a scenario that is loaded from a run folder carries the stored configuration, and
+the commits that it took from huggingface.co. They are not settings: ``scenario.yaml`` and comparisons omit them, and a
+change of the model's settings drops them.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ def describe_model(scenario: BaseModel) -> dict[str, Any]:
     """Return the entries of ``environment.json`` from which :func:`restore_model` rebuilds the scenario's model."""
     if (workload := _get_workload(scenario)) is None:
         return {}
-    return {"model": {"settings": workload.model_settings, "config": workload.snapshot_config()}}
+    commits = {"commits": workload.commits} if workload.commits else {}
+    return {"model": {"settings": workload.model_settings, "config": workload.snapshot_config(), **commits}}
 
 
 def restore_model(scenario: S, run: Path) -> S:
@@ -45,8 +47,9 @@ def restore_model(scenario: S, run: Path) -> S:
         if "scenario_sha256" not in environment:  # a user's own files, which have the names of a run's
             return scenario
         if (stored := environment.get("model")) is not None:
-            same = _is_same_model(stored["settings"], workload.model_settings)
-            return attach_config(scenario, dict(stored["config"])) if same else scenario
+            if not _is_same_model(stored["settings"], workload.model_settings):
+                return scenario
+            return attach_commits(attach_config(scenario, dict(stored["config"])), dict(stored.get("commits", {})))
     except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
         raise InputError(f"{file} is damaged ({error!r}); expected the file that the run wrote") from error
     return attach_config(scenario, rebuild_former_config(run, workload))
@@ -64,12 +67,29 @@ def attach_config(scenario: S, config: Mapping[str, Any] | None) -> S:
     return scenario.model_copy(update={"workload": workload.with_stored_config(config)})
 
 
+def list_hub_models(scenario: BaseModel) -> Mapping[str, str]:
+    """Return the revision of each model or tokenizer that a scenario takes from huggingface.co."""
+    return {} if (workload := _get_workload(scenario)) is None else workload.hub_models
+
+
+def get_commits(scenario: BaseModel) -> Mapping[str, str]:
+    """Return the commits that a scenario carries in place of those revisions."""
+    return {} if (workload := _get_workload(scenario)) is None else workload.commits
+
+
+def attach_commits(scenario: S, commits: Mapping[str, str]) -> S:
+    """Return a scenario that loads the given commits, and keeps its own for other models."""
+    if not commits or (workload := _get_workload(scenario)) is None:
+        return scenario
+    return scenario.model_copy(update={"workload": workload.with_commits({**workload.commits, **commits})})
+
+
 def keep_attached_config(original: BaseModel, changed: S) -> S:
     """Return ``changed`` with the stored configuration of ``original``, if both ask for the same model."""
     before, after = _get_workload(original), _get_workload(changed)
     if before is None or after is None or before.model_settings != after.model_settings:
         return changed
-    return attach_config(changed, before.stored_config)
+    return attach_commits(attach_config(changed, before.stored_config), before.commits)
 
 
 def _get_workload(scenario: BaseModel) -> Transformers | None:

@@ -37,6 +37,7 @@ class BaseDecoderTask(Task):
     _counting_device: ClassVar[torch.device | None] = META
     #: The sliding window: the maximum number of keys that a query attends to, or None for no limit.
     _window: int | None = None
+    draws_initial = True
 
     def __init__(
         self,

@@ -7,8 +7,10 @@ configuration file (``./mine``). Only the second kind uses the network. Code shi
 from __future__ import annotations
 
 import copy
+import hashlib
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from types import ModuleType
@@ -40,6 +42,40 @@ def normalize_model_name(name: str) -> str:
 def is_architecture(name: str) -> bool:
     """Return whether ``name`` is a bare model type such as ``gpt2``, as opposed to a Hub model or a local folder."""
     return "/" not in name
+
+
+def is_on_hub(name: str) -> bool:
+    """Return whether ``name`` is a model on huggingface.co, as opposed to an architecture or a local path."""
+    return not (is_architecture(name) or Path(name).is_absolute())
+
+
+def resolve_commit(name: str, revision: str) -> str | None:
+    """Return the commit from which a model or tokenizer on huggingface.co loads, or None if it is out of reach."""
+    if Path(name).exists():  # transformers prefers a folder of that name
+        return None
+    for file in ("config.json", "tokenizer_config.json", "tokenizer.json"):
+        with suppress(Exception):  # huggingface_hub raises many types, and may be missing on a driver
+            from huggingface_hub import hf_hub_download
+
+            return Path(hf_hub_download(name, file, revision=revision)).parent.name  # snapshots/COMMIT/FILE
+    return None
+
+
+def hash_model_files(name: str, with_weights: bool) -> dict[str, str]:
+    """Return the SHA-256 of a local model's configuration and perhaps its weights, by file name."""
+    path = Path(name)
+    patterns = ("config.json", *(("*.safetensors", "pytorch_model*.bin") if with_weights else ()))
+    files = [path] if path.is_file() else [file for pattern in patterns for file in path.glob(pattern)]
+    return {file.name: _hash_file(file, file.stat().st_ctime_ns) for file in files if path.is_absolute()}
+
+
+@lru_cache(maxsize=256)  # every run of a sweep asks
+def _hash_file(file: Path, changed_at: int) -> str:
+    digest = hashlib.sha256()
+    with file.open("rb") as stream:
+        while chunk := stream.read(1 << 20):
+            digest.update(chunk)
+    return digest.hexdigest()
 
 
 def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes: bool) -> Any:

@@ -59,9 +59,10 @@ _traced: dict[tuple[object, ...], ModuleTask] = {}
 
 @dataclasses.dataclass(frozen=True)
 class _StoredConfig:
-    """A snapshot that does not count in comparisons, so that a run's scenario equals the one that started it."""
+    """What a run has resolved. Comparisons ignore it, so that a run's scenario equals the one that started it."""
 
     snapshot: Mapping[str, Any] | None = dataclasses.field(default=None, compare=False)
+    commits: Mapping[str, str] = dataclasses.field(default_factory=dict, compare=False)
 
 
 class _PreparedModel(NamedTuple):
@@ -88,7 +89,7 @@ class Transformers(Workload):
         config: Overrides for the model's configuration, such as ``{n_layer: 2, n_embd: 64}`` or
             ``{text_config: {head_dim: 32}}``. The key ``attn_implementation`` selects the attention implementation.
         pretrained: Whether to start from the published weights instead of a random initialization.
-        revision: Branch, tag or commit of a model on huggingface.co. A branch can change between runs.
+        revision: Branch, tag or commit of a model on huggingface.co. A run records and keeps the commit.
         tokenizer: ``bytes``, or the model whose tokenizer to use. If null, the tokenizer of ``model``, or bytes (a
             vocabulary of 256) if ``model`` is an architecture.
         context: Sequence length in tokens; for chat or tokenized records, the maximum.
@@ -232,12 +233,12 @@ class Transformers(Workload):
         """Return the model on ``device``, and its parameters' values if they are offloaded."""
         if device.type == "meta":
             module = hugging_face.create_meta_model(self.model, config)
-            if self.pretrained and hugging_face.ties_separate_head(self.model, self.revision, config):
+            if self.pretrained and hugging_face.ties_separate_head(self.model, self._revision, config):
                 hugging_face.untie_head(module)
         else:
             with seed_global_rngs(f"{seed}/model"):
                 module = (
-                    hugging_face.load_pretrained(self.model, self.revision, config)
+                    hugging_face.load_pretrained(self.model, self._revision, config)
                     if self.pretrained
                     else hugging_face.create_model(self.model, config)
                 )
@@ -304,7 +305,7 @@ class Transformers(Workload):
         if self.lora is not None and not self.pretrained and not next(module.parameters()).is_meta:
             yield "workload.lora adapts frozen random weights; workload.pretrained: true loads the published ones"
         is_chosen = self.pretrained or self.config.get("tie_word_embeddings")
-        if not is_chosen and hugging_face.ties_separate_head(self.model, self.revision, config):
+        if not is_chosen and hugging_face.ties_separate_head(self.model, self._revision, config):
             yield (
                 f"transformers ties the head of a new {self.model!r} to its embedding; the published model, which "
                 "workload.pretrained: true selects, has more parameters"
@@ -327,10 +328,39 @@ class Transformers(Workload):
         elif not pretokenized:
             hugging_face.save_byte_tokenizer(folder)
 
+    def hash_inputs(self, seed: int, dtype: torch.dtype) -> dict[str, str]:
+        files = hugging_face.hash_model_files(self.model, self.pretrained)
+        hashes = {f"the model's {name}": digest for name, digest in files.items()}
+        with suppress(InputError):  # the driver may lack transformers
+            text, _ = self._load_data(self.load_config(), seed, torch.device("cpu"))
+            hashes["the data"] = text.sha256() if isinstance(text, RecordBatches) else text.sha256
+        return hashes
+
+    @property
+    def hub_models(self) -> dict[str, str]:
+        """The revision that the settings ask for, of each model or tokenizer from huggingface.co."""
+        # The revision applies only to the model, not to a tokenizer from another repository.
+        revisions = {self._tokenizer_name: "main", self.model: self.revision}
+        return {name: revision for name, revision in revisions.items() if hugging_face.is_on_hub(name)}
+
+    @property
+    def commits(self) -> dict[str, str]:
+        """The commits that replace the revisions of :attr:`hub_models`, where they have been resolved."""
+        return {name: commit for name, commit in self._stored.commits.items() if name in self.hub_models}
+
+    def with_commits(self, commits: Mapping[str, str]) -> Self:
+        """Return a copy that has the given :attr:`commits`."""
+        workload = self.model_copy()
+        workload._stored = dataclasses.replace(self._stored, commits=commits)
+        return workload
+
+    @property
+    def _revision(self) -> str:
+        return self.commits.get(self.model, self.revision)
+
     @property
     def _tokenizer_revision(self) -> str:
-        # The revision applies only to the model, not to a tokenizer from another repository.
-        return self.revision if self._tokenizer_name == self.model else "main"
+        return (self.hub_models | self.commits).get(self._tokenizer_name, "main")
 
     @property
     def _tokenizer_name(self) -> str:
@@ -354,7 +384,7 @@ class Transformers(Workload):
     def with_stored_config(self, snapshot: Mapping[str, Any]) -> Self:
         """Return a copy that has the given :attr:`stored_config`."""
         workload = self.model_copy()
-        workload._stored = _StoredConfig(snapshot)
+        workload._stored = dataclasses.replace(self._stored, snapshot=snapshot)
         return workload
 
     def snapshot_config(self) -> dict[str, Any]:
@@ -362,7 +392,7 @@ class Transformers(Workload):
         return take_snapshot(self.load_config())
 
     def _resolve_config(self) -> Any:
-        return hugging_face.load_config(self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES)
+        return hugging_face.load_config(self.model, self._revision, self.config, on_bytes=self._tokenizer_name == BYTES)
 
     def _restore_config(self, snapshot: Mapping[str, Any]) -> Any:
         # An unchanged configuration is used as it is, since JSON loses types such as tuples.

@@ -168,11 +168,30 @@ class ModuleWorkload(Workload):
     def list_user_functions(self) -> dict[str, str]:
         return {"model": self.model} if self.loss is None else {"model": self.model, "loss": self.loss}
 
+    def hash_inputs(self, seed: int, dtype: torch.dtype) -> dict[str, str]:
+        with open_loan() as loan:
+            # Only batches depend on the model's padding.
+            parts = self._load_data(loan, seed, dtype, torch.device("cpu"), TokenCollator(torch.nn.Identity()))
+            return {"the data": " ".join(part.sha256() for part in parts if part is not None)}
+
     def _build_task(self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         with import_and_seed(self.model, "model", f"{seed}/model"):
             module = loan.build_module(self.model)
             check_module(module, self.model, dtype)
             warn_if_draws_changed(self.model, module)
+        training, validation_data = self._load_data(loan, seed, dtype, device, TokenCollator(module))
+        called = {"loss": self.loss, "metrics": self.metrics}
+        loan.borrow(module, *(resolve_callable(path, what) for what, path in called.items() if path is not None))
+        select = drop_metadata(module, self.partition, self.target)
+        module, offloaded = prepare_module(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
+        return ModuleTask(
+            self, module, training, validation_data, seed, to_arguments=select, loan=loan, offloaded=offloaded
+        )
+
+    def _load_data(
+        self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device, token_collate: TokenCollator
+    ) -> tuple[DatasetBatches, DatasetBatches | None]:
+        """Return the training data, and the validation data if that is separate."""
         data = partial(
             DatasetBatches,
             seed=seed,
@@ -181,7 +200,7 @@ class ModuleWorkload(Workload):
             dtype=dtype,
             device=device,
             validation_batches=self.validation_batches,
-            token_collate=TokenCollator(module),
+            token_collate=token_collate,
         )
         source, held_out = self._locate_splits()
         dataset = self._load_dataset(loan, source, "dataset")
@@ -200,10 +219,4 @@ class ModuleWorkload(Workload):
             if isinstance(dataset, islice) and validation_data.examples == self.validation_batches * VALIDATION_BATCH:
                 note = f"validation stops after the first {validation_data.examples} examples"
                 validation_data.notes += (f"{note}; if the iterable has more, raise workload.validation_batches",)
-        called = {"loss": self.loss, "metrics": self.metrics}
-        loan.borrow(module, *(resolve_callable(path, what) for what, path in called.items() if path is not None))
-        select = drop_metadata(module, self.partition, self.target)
-        module, offloaded = prepare_module(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
-        return ModuleTask(
-            self, module, training, validation_data, seed, to_arguments=select, loan=loan, offloaded=offloaded
-        )
+        return training, validation_data

@@ -175,6 +175,7 @@ class Task(LegacyTask, ABC):
         streaming_obstacle: Why workers must gather the whole model, or None if passes can use :meth:`page_params`.
         keeps_initial: Whether :meth:`initial` must still work once training has begun.
         shares_module: Whether all passes in a process use one module, so that they cannot take turns.
+        draws_initial: Whether :meth:`read_initial` draws each parameter from the seed alone, and keeps none.
     """
 
     units: tuple[Unit, ...]
@@ -197,6 +198,7 @@ class Task(LegacyTask, ABC):
     streaming_obstacle: str | None = "the workload has its own Task class"
     keeps_initial: bool = True
     shares_module: bool = False
+    draws_initial: bool = False
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False
@@ -216,6 +218,10 @@ class Task(LegacyTask, ABC):
     def read_initial(self, spec: ParamSpec) -> Tensor:
         """Return one parameter of :meth:`initial`, which must not be modified."""
         return self.initial()[spec.name]
+
+    def list_classes(self) -> set[type]:
+        """Return the classes that compute the loss, whose libraries must have the same version on every node."""
+        return {type(self)}
 
     @contextmanager
     def page_params(
@@ -425,6 +431,10 @@ class Workload(Settings, ABC):
     def list_user_functions(self) -> dict[str, str]:
         """Return the user-supplied functions that affect the loss, as ``{setting name: import path}``."""
         return {}
+
+    def hash_inputs(self, seed: int, dtype: torch.dtype) -> dict[str, str]:
+        """Return hashes of the data and of a model's files, by description, without creating a model's weights."""
+        return {"the data": self.build(seed, dtype, torch.device("cpu")).data_hash}
 
     def count_unfused_elements(self) -> int:
         """Return how many extra activation elements unfused attention stores for one worker's batch.

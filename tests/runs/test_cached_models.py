@@ -30,7 +30,8 @@ def make_isolated_model():
 
 
 @pytest.mark.parametrize(("driver", "actor"), [("new", "new"), ("used", "new"), ("new", "used")])
-def test_an_actor_starts_from_the_drivers_head_or_says_so(driver, actor):
+def test_an_actor_starts_from_the_drivers_head_or_says_so(driver, actor, monkeypatch):
+    monkeypatch.setattr("simdist.runs.input_consistency.format_node_name", lambda: "the node")
     scenario = make_scenario(False, workload=describe_module("Plain", model=make_model))
     load_backbone.cache_clear()
     if driver == "used":
@@ -41,7 +42,7 @@ def test_an_actor_starts_from_the_drivers_head_or_says_so(driver, actor):
         load_backbone.cache_clear()
     inputs.install_tensors(scenario)
     task = build_task(scenario, hosts_workers=True)
-    replace(inputs, imported={}).check(scenario, task)  # only a Ray worker can locate imported files
+    replace(inputs, imported={}).check(scenario, task, lambda: task)  # only a Ray worker can locate imported files
     assert torch.equal(task.initial()["1.weight"], expected.initial()["1.weight"]) == (actor == "new")
     assert ["'1.weight'" in text for text in take_notices()] == ([] if actor == "new" else [True])
 

@@ -8,7 +8,10 @@
 ``scenario_sha256``    hash of the content of ``scenario.yaml``; a run with an edited scenario cannot be retimed
 ``data_sha256``        hash of the training data
 ``data_partition``     who holds what (:class:`simdist.results.io.schemas.DataPartition`); absent without a partition
-``model``              a ``transformers`` model's ``settings`` and resolved ``config``, from which the run rebuilds it
+``model``              a ``transformers`` model's ``settings`` and resolved ``config``, from which the run rebuilds it,
+                       and the ``commits`` of what it takes from huggingface.co
+``initial``            checksums of the initial ``weights`` and ``buffers`` (:mod:`simdist.runs.start_state`)
+``libraries``          versions of the further packages that the model and the method compute with
 ``own_code``           sha256 for each user class or function (``FILE.py:Name``) that the scenario names
 ``dependencies``       hashes of the code and values that each of these reads (:mod:`simdist.runs.user_code`)
 ``modified_by_run``    the names of those that the run itself modified, such as a counter

@@ -190,6 +190,10 @@ class Dependencies(FileSchema):
     hashes: dict[str, dict[str, str]] = Field(default_factory=dict)
 
 
+#: A checksum and two numbers; see :mod:`simdist.runs.start_state`.
+_TensorSummary = Annotated[str, Field(pattern=r"^[0-9a-f]+( (nan|-?\d+(\.\d+)?(e[+-]\d+)?)){2}$")]
+
+
 class Environment(FileSchema):
     """Schema of a run's ``environment.json``: versions, hashes of its data and code, and changes made on resuming."""
 
@@ -198,6 +202,8 @@ class Environment(FileSchema):
     numerics_changes: list[NumericsChange] = Field(default_factory=list)
     data_sha256: str | None = None
     data_partition: DataPartition | None = None
+    libraries: dict[str, str] = Field(default_factory=dict)
+    initial: dict[str, dict[str, _TensorSummary]] = Field(default_factory=dict)
     scenario_sha256: str = ""
     arithmetic: dict[str, Any] = Field(default_factory=dict)
     arithmetic_changes: list[ArithmeticChange] = Field(default_factory=list)

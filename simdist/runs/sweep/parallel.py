@@ -11,24 +11,23 @@ import functools
 import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
-import torch
-
-from simdist.errors import InputError, trap_exit
+from simdist.errors import InputError
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
 from simdist.ray.cluster import has_user_connection
 from simdist.ray.node_checks import survey_nodes
-from simdist.ray.runtime_env import explain_missing_uploads
 from simdist.registry import MAIN
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json
-from simdist.runs.builders import assign_actor_blocks, build_task
+from simdist.runs.builders import assign_actor_blocks
 from simdist.runs.code_hash import Reference
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import Launcher, Point, PointFn, format_point_error
+from simdist.runs.sweep.shared_starts import SharedStart, find_starts, load_checked, make_job, pack_inputs
 from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
 from simdist.scenario import Scenario
 
@@ -42,20 +41,12 @@ def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address:
         ray_address: address of the cluster, or None for an embedded Ray instance.
     """
     numerics = _NumericsCheck()
-    hashes: dict[str, str | None] = {}
 
     def is_remote() -> bool:
         return ray_address is not None or has_user_connection()
 
-    def inputs(scenario: Scenario) -> DriverInputs:
-        # Local tasks read the driver's own files; the sweep checks at the end whether the data changed.
-        key = repr((scenario.to_dict()["workload"], scenario.seed, scenario.dtype))
-        if is_remote() and key not in hashes:
-            hashes[key] = _data_hash(scenario)
-        return DriverInputs.from_scenario(scenario, hashes.get(key))
-
     def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
-        from simdist.ray.tasks import FolderJob, run_folder_jobs
+        from simdist.ray.tasks import run_folder_jobs
 
         for text in collect_parallel_warnings([point.scenario for point in todo]):
             board.print_line(text)
@@ -64,18 +55,16 @@ def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address:
             numerics.add([(node.name, node.arithmetic) for node in survey_nodes()], board, refuse)
         by_name = {point.name: point for point in todo}
         fill_one = functools.partial(_run_in_task, run_point, ray_address, sys.argv)
-        calls = [
-            FolderJob(
-                name=point.name,
-                fill=functools.partial(
-                    fill_one, inputs(point.scenario), _pin_notebook_code(point), str(out / point.name)
-                ),
-                cpus=point.scenario.engine.threads or 1,
-                cuda=point.scenario.engine.device == "cuda" and point.scenario.engine.name != "ray",
-                actors=_actor_cpus(point.scenario, ray_address),
-            )
-            for point in todo
-        ]
+        # Local tasks read the driver's own files; the sweep checks at the end whether the data changed.
+        starts, failures = find_starts(todo) if is_remote() else ({}, {})
+        yield from ((by_name[name], message) for name, message in failures.items())
+        calls = []
+        for point in (point for point in todo if point.name not in failures):
+            start = starts.get(point.name)
+            inputs = pack_inputs(point.scenario, start)
+            fill = functools.partial(fill_one, inputs, start, _pin_notebook_code(point), str(out / point.name))
+            job = make_job(point.name, fill, point.scenario)
+            calls.append(replace(job, actors=_actor_cpus(point.scenario, ray_address)))
         # The user's own connection may lead to this machine or to a cluster, so each task finds out for itself.
         here = None if ray_address is None and is_remote() else not is_remote()
         for name, message in run_folder_jobs(calls, out, at_once, board.print_line, here=here):
@@ -109,15 +98,6 @@ class _NumericsCheck:
             )
         self._warned = True
         board.print_line(f"warning: {message}")
-
-
-def _data_hash(scenario: Scenario) -> str | None:
-    """Return the hash of a sweep point's training data on this machine, or None if it cannot be read here."""
-    try:
-        with trap_exit(InputError):
-            return scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("cpu")).data_hash
-    except Exception:  # the data may exist only on the nodes; if not, the point reports the error there
-        return None
 
 
 def count_required_cpus(scenario: Scenario, ray_address: str | None = None) -> int:
@@ -159,6 +139,7 @@ def _run_in_task(
     ray_address: str | None,
     command: list[str],
     inputs: DriverInputs,
+    start: SharedStart | None,
     notebook_code: Mapping[Reference, Hashes],
     shown: str,
     folder: Path,
@@ -166,10 +147,7 @@ def _run_in_task(
     """Run one point inside a Ray task and return its error message, or an empty string on success."""
     sys.argv = list(command)  # so that environment.json records the user's command
     try:
-        with explain_missing_uploads():
-            scenario = inputs.load_scenario()
-            inputs.install_tensors(scenario)
-            inputs.check(scenario, None if inputs.data is None else build_task(scenario))
+        scenario = load_checked(inputs, start)
         # The task is already connected, so the address only appears in the command that resumes the point.
         address = ray_address if scenario.engine.name == "ray" else None
         with watch_user_code(notebook_code):

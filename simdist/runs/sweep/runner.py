@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol
 
 from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
-from simdist.errors import InputError, warn_caller
+from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
@@ -23,6 +23,7 @@ from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
+from simdist.runs.start_state import StartState
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
@@ -40,7 +41,7 @@ Point = combinations.GridPoint[Scenario]
 
 
 #: :func:`run_or_resume_point` with its arguments ``run``, ``go_on`` and ``rule`` bound.
-PointFn = Callable[..., None]
+PointFn = Callable[..., object]
 
 
 class RunFn(Protocol):
@@ -420,19 +421,21 @@ def format_point_error(error: Exception) -> str:
 
 
 def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObserver) -> None:
-    """Warn if a workload's files changed between the folder's runs, and about settings that no run used.
+    """Warn if a workload's inputs changed between the folder's runs, and about settings that no run used.
 
     Args:
         scenarios: each point's scenario by its folder under ``out``.
     """
     data: dict[str, dict[str, str]] = {}
     unused = {}
+    environments = {}
     for name, scenario in scenarios.items():
         try:
             environment = read_json(out / name / "environment.json", Environment)
         except InputError:  # the point failed before it started
             continue
         data.setdefault(repr(scenario.to_dict()["workload"]), {}).setdefault(str(environment.get("data_sha256")), name)
+        environments[name] = environment
         unused[name] = scenario, [*filter(parse_unused_key, environment.get("notes") or ())]
     for run in find_run_folders(out):
         with suppress(InputError):  # reports name a damaged run
@@ -441,6 +444,28 @@ def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObse
                 hashes.setdefault(str(read_json(run / "environment.json", Environment).get("data_sha256")), run.name)
     if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
         board.print_line(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
+    if mixed := join_first([*_iter_other_starts(scenarios, environments)], 4):
+        board.print_line(f"warning: the model or its libraries changed between points ({mixed}), which affects losses")
     for name, shown in zip(unused, drop_shared_notes(list(unused.values())), strict=True):
         for note in shown:
             board.warn_once(name, note)
+
+
+def _iter_other_starts(
+    scenarios: Mapping[str, Scenario], environments: Mapping[str, Mapping[str, Any]]
+) -> Iterator[str]:
+    """Yield the pairs of runs with one workload that have other commits, libraries or, at one seed, initial weights."""
+    first: dict[str, tuple[str, StartState]] = {}
+    for name, environment in environments.items():
+        if (own := StartState.from_environment(environment)) is None:
+            continue
+        plain = scenarios[name].to_dict()
+        other_name, other = first.setdefault(repr(plain["workload"]), (name, own))
+        if own.commits != other.commits or own.describe_libraries(other_name, other.libraries):
+            yield f"{other_name} and {name}"
+            continue
+        # A schedule may adapt the model.
+        key = repr([plain.get(key) for key in ("workload", "seed", "dtype", "schedule", "mesh")])
+        other_name, other = first.setdefault(key, (name, own))
+        if own.list_changed(other):
+            yield f"{other_name} and {name}"

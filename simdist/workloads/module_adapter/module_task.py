@@ -269,6 +269,9 @@ class ModuleTask(Task):
         release_mapped_pages()  # those of the parameters that were read before
         return self._get_initial()[spec.name].to(self._device)
 
+    def list_classes(self) -> set[type]:
+        return {type(self._loss_caller.function), *map(type, self._borrowed.modules())}
+
     def _get_initial(self) -> dict[str, Tensor]:
         if self._is_freed:
             raise RunError("this actor has freed its initial parameters; engine.name=inline keeps them")

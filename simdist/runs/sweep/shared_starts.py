@@ -1,0 +1,148 @@
+"""One start for all points of a workload on a cluster, without a model on the driver.
+
+The driver pins the commits, hashes the data and the model's files, and has the say on the libraries' versions. One node
+builds the model. Every other node builds it with the same seed, and compares, before it trains a point.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from simdist.machine.tempdirs import locked_tempdir
+from simdist.machine.terminal import print_notice
+from simdist.ray.notices import post_notice
+from simdist.ray.runtime_env import format_node_name, get_node_id
+from simdist.runs.builders import build_task
+from simdist.runs.input_consistency import DriverInputs, hash_inputs
+from simdist.runs.start_state import (
+    StartState,
+    check_libraries,
+    check_start,
+    describe_start,
+    find_versions,
+    pin_commits,
+)
+from simdist.runs.sweep.runner import Point, format_point_error
+from simdist.runs.user_code import pin_value
+from simdist.runs.user_state import preserve_user_state
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.scenario.stored_models import attach_commits
+
+if TYPE_CHECKING:
+    from simdist.ray.tasks import FolderJob
+
+_START_FILE = "start.pickle"
+
+
+@dataclass(frozen=True)
+class SharedStart:
+    """The model that the Ray node with the ID ``node`` has built with ``seed``, and the libraries' versions.
+
+    Attributes:
+        libraries: the same state with the driver's versions, of the libraries that it has.
+    """
+
+    state: StartState
+    seed: int
+    node: str
+    libraries: StartState
+
+
+#: In a task's process, its own start for each that it was compared with. Only a first build is free of caches.
+_built: dict[str, StartState] = {}
+
+
+def make_job(name: str, fill: Callable[[Path], str], scenario: Scenario) -> FolderJob:
+    """Return the job of a task that builds the scenario's model."""
+    from simdist.ray.tasks import FolderJob
+
+    engine = scenario.engine
+    return FolderJob(name, fill, cpus=engine.threads or 1, cuda=engine.device == "cuda" and engine.name != "ray")
+
+
+def pack_inputs(scenario: Scenario, start: SharedStart | None) -> DriverInputs:
+    """Return a point's scenario for a task. With a ``start``, that runs on a cluster, and compares its inputs."""
+    if start is None:
+        return DriverInputs.from_scenario(pin_commits(scenario), None)
+    return _pack_for_cluster(attach_commits(scenario, start.state.commits))
+
+
+def _pack_for_cluster(scenario: Scenario) -> DriverInputs:
+    scenario = pin_commits(scenario)
+    hashes = pin_value(("inputs", _describe_workload(scenario), scenario.seed), partial(hash_inputs, scenario))
+    return replace(DriverInputs.from_scenario(scenario, None), inputs=hashes)
+
+
+def _describe_workload(scenario: Scenario) -> str:
+    return repr((scenario.to_dict()["workload"], scenario.dtype))
+
+
+def find_starts(points: Sequence[Point]) -> tuple[dict[str, SharedStart], dict[str, str]]:
+    """Have a node build each workload that this command has not yet built.
+
+    Returns:
+        By the name of a point: its start, and else the error with which it could not be built.
+    """
+    from simdist.ray.tasks import run_folder_jobs
+
+    known: dict[str, SharedStart] = pin_value("starts", dict)
+    workloads = {point.name: _describe_workload(point.scenario) for point in points}
+    failures: dict[str, str] = {}
+    # A point may fail for its mesh or its optimizer, so the next one of the workload takes its turn.
+    while waiting := [one for one in points if workloads[one.name] not in known and one.name not in failures]:
+        first = {workloads[point.name]: point for point in reversed(waiting)}.values()
+        jobs = [make_job(one.name, partial(_build, _pack_for_cluster(one.scenario)), one.scenario) for one in first]
+        with locked_tempdir() as scratch:
+            for name, message in run_folder_jobs(jobs, scratch, None, print_notice, here=False):
+                if message:
+                    failures[name] = message
+                    continue
+                state, seed, node = pickle.loads((scratch / name / _START_FILE).read_bytes())
+                libraries = replace(state, place="the driver", libraries=find_versions(state.libraries))
+                known[workloads[name]] = SharedStart(state, seed, node, libraries)
+    return {name: known[workload] for name, workload in workloads.items() if name not in failures}, failures
+
+
+def _build(inputs: DriverInputs, folder: Path) -> str:
+    """Write this node's start to ``folder``, and return an error message, or an empty string on success."""
+    try:
+        scenario = pin_commits(load_checked(inputs, None))  # the driver may have no access to huggingface.co
+        with inputs.explain_errors():
+            state = _describe_own(scenario)
+    except Exception as error:  # a failed point must not abort the others
+        return format_point_error(error)
+    folder.mkdir(parents=True)
+    (folder / _START_FILE).write_bytes(pickle.dumps((state, scenario.seed, get_node_id())))
+    return ""
+
+
+@preserve_user_state()
+def _describe_own(scenario: Scenario) -> StartState:
+    return describe_start(scenario, build_task(scenario), format_node_name())
+
+
+def load_checked(inputs: DriverInputs, start: SharedStart | None) -> Scenario:
+    """Return a point's scenario in its task. Raise InputError if this node would train something else."""
+    with inputs.explain_errors():
+        scenario = inputs.load_scenario()
+        inputs.install_tensors(scenario)
+        if start is not None:
+            check_libraries(start.libraries, format_node_name())
+        inputs.check(scenario, None)
+        if start is not None and start.node != get_node_id():
+            _compare(start.state, partial(_describe_own, override(scenario, {"seed": start.seed})))
+    return scenario
+
+
+def _compare(expected: StartState, build: Callable[[], StartState]) -> None:
+    key = repr(expected)
+    if key not in _built:
+        _built[key] = build()
+    if warning := check_start(expected, _built[key], build):
+        post_notice(warning)
