@@ -16,7 +16,7 @@ from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.builders import build_task
 from simdist.runs.sweep.naming import folder_name
 from simdist.runs.sweep.runner import expand_sweep
-from simdist.runs.user_state import preserve_user_state
+from simdist.runs.sweep.shared_starts import inspect_model
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.loading import override
 from simdist.studies.budgets import scale_to_budgets
@@ -54,7 +54,7 @@ def expand_rungs(study: StudySettings) -> list[RungStudy]:
     """
     tuning = study.tuning or TuningSettings()
     originals = {str(point.scenario.label): point.scenario for point in expand_sweep(study.untuned)}
-    sizes = {label: _measure_size(scenario) for label, scenario in originals.items()}
+    sizes = {label: inspect_model(_measure_size, scenario) for label, scenario in originals.items()}
     keys = dict.fromkeys(key for rung in study.rungs for key in rung)
     rungs: list[RungStudy] = []
     for rung in study.rungs:
@@ -98,7 +98,7 @@ def _scale_methods(
     for label, scenario in originals.items():
         if not any(key in rung for key in _BATCH_KEYS):
             changes[label] |= _keep_global_batch(scenario, override(scenario, changes[label]))
-    scaled = {label: _measure_size(override(scenario, changes[label])) for label, scenario in originals.items()}
+    scaled = {label: inspect_model(_measure_size, override(one, changes[label])) for label, one in originals.items()}
     # All methods follow the baseline's parameters, so that those which saw equal tokens still do.
     baseline = next(iter(originals))
     parameters, batch, unit = scaled[baseline]
@@ -173,8 +173,7 @@ def _keep_global_batch(original: Scenario, changed: Scenario) -> dict[str, int]:
 
 def _measure_size(scenario: Scenario) -> tuple[int, float, str]:
     """Return the number of parameters, and the size and unit of the global batch."""
-    with preserve_user_state():
-        task = build_task(scenario, hosts_workers=False)
+    task = build_task(scenario, hosts_workers=False)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     return parameters, task.samples_per_step * count_micro_batches(scenario), task.unit
 

@@ -29,7 +29,7 @@ from simdist.runs.retime.runner import retime_runs
 from simdist.runs.sweep.branching import make_branching_launcher
 from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.grid import use_existing_folder_names
-from simdist.runs.sweep.launcher import open_launcher
+from simdist.runs.sweep.launcher import open_launcher, use_cluster
 from simdist.runs.sweep.runner import (
     Launcher,
     Point,
@@ -83,13 +83,14 @@ def run_study(
     """
     board = board or SweepObserver()
     study = study.model_copy(update={"base": keep_stored_speeds(study.base, out, board.print_line)})
-    rungs = expand_rungs(study) if study.rungs else []
-    studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
-    methods = {folder: check_study(own) for folder, own in studies.items()}
-    scenarios = [method.scenario for own in methods.values() for method in own]
-    for note in [*(note for rung in rungs for note in rung.notes), *list_budget_notes(scenarios, study.budgets)]:
-        board.print_line(note)
-    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out, ExitStack() as stack:
+    with use_cluster(ray_address, parallel), ExitStack() as stack:
+        rungs = expand_rungs(study) if study.rungs else []
+        studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
+        methods = {folder: check_study(own) for folder, own in studies.items()}
+        scenarios = [method.scenario for own in methods.values() for method in own]
+        for note in [*(note for rung in rungs for note in rung.notes), *list_budget_notes(scenarios, study.budgets)]:
+            board.print_line(note)
+        carry_out = stack.enter_context(open_launcher(scenarios, parallel=parallel, ray_address=ray_address))
         # A study that had no rungs before has the results of its base rung at the top.
         moved = [out / RUNGS_FOLDER / rung.name for rung in rungs if rung.is_base and list_plain_results(out)]
         if new := [folder for folder in studies if folder not in moved and is_vacant(folder)]:
@@ -211,11 +212,12 @@ def run_tuning(
         RunError: if a trial fails, or all trials of a method diverge.
     """
     board = board or SweepObserver()
-    tuned = build_candidates(keep_stored_speeds(base, out, board.print_line), methods, tuning)
-    check_existing_tuning(tuning, tuned, out)
-    scenarios = [method.scenario for method in tuned]
-    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:
-        tune(tuned, tuning, out, carry_out, board, publish)
+    with use_cluster(ray_address, parallel):
+        tuned = build_candidates(keep_stored_speeds(base, out, board.print_line), methods, tuning)
+        check_existing_tuning(tuning, tuned, out)
+        scenarios = [method.scenario for method in tuned]
+        with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:
+            tune(tuned, tuning, out, carry_out, board, publish)
     return tuned
 
 

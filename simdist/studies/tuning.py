@@ -31,8 +31,8 @@ from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.naming import LABEL, folder_name, value_label
 from simdist.runs.sweep.runner import Launcher, Point, diff_saved_scenario, find_finished_points, relabel, run_points
+from simdist.runs.sweep.shared_starts import inspect_model
 from simdist.runs.user_code import pin_user_code
-from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
 from simdist.studies.grid import TuningGrid
@@ -86,6 +86,13 @@ class Candidate:
                 )
 
 
+def _check_program(scenario: Scenario) -> Sequence[Any]:
+    """Raise InputError unless the scenario's program can be built, and return its model's units."""
+    task = build_task(scenario, hosts_workers=False)
+    scenario.schedule.build_program(build_job(scenario, task))
+    return task.units
+
+
 def build_candidates(
     base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings
 ) -> list[Candidate]:
@@ -107,13 +114,11 @@ def build_candidates(
             # Apply the first grid values too: a required key such as the learning rate may be set only by a grid.
             scenario = override(base, {**keys, **{key: values[0] for key, values in over.items()}, LABEL: label})
             pin_user_code({**scenario.to_dict(), "grids": to_plain_data(over, KINDS)})
-            with preserve_user_state():
-                task = build_task(scenario, hosts_workers=False)
-                scenario.schedule.build_program(build_job(scenario, task))
+            built = inspect_model(_check_program, scenario)
             grids = {}
             for key, values in over.items():
                 # Changing the workload changes the parameters, so the existing units do not apply.
-                units = [] if key.startswith("workload") else task.units
+                units = [] if key.startswith("workload") else built
                 for value in values:
                     check_fits(override(scenario, {key: value}), units)
                 plain = [to_plain_data(value, KINDS) for value in values]

@@ -112,7 +112,7 @@ def test_a_stale_node_is_refused(address, model, named):
 
 def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
     with pytest.raises(RunError, match=r"other initial weights.*bias"):
-        simdist.sweep(Sweep(base=describe("module"), over={"seed": [0, 1, 2, 3]}), "out", ray_address=address)
+        simdist.sweep(Sweep(base=describe("module"), over={"seed": [0, 1, 2, 3]}), out="out", ray_address=address)
     finished = [json.loads(file.read_text())["initial"] for file in Path("out").glob("*/environment.json")]
     assert len({start["weights"]["bias"] for start in finished}) == 1
 

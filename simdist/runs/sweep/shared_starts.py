@@ -7,12 +7,14 @@ builds the model. Every other node builds it with the same seed, and compares, b
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
+from simdist.errors import InputError
+from simdist.machine.parallel_calls import has_cluster
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.machine.terminal import print_notice
 from simdist.ray.notices import post_notice
@@ -37,7 +39,9 @@ from simdist.scenario.stored_models import attach_commits
 if TYPE_CHECKING:
     from simdist.ray.tasks import FolderJob
 
-_START_FILE = "start.pickle"
+T = TypeVar("T")
+
+_RESULT_FILE = "result.pickle"
 
 
 @dataclass(frozen=True)
@@ -83,43 +87,72 @@ def _describe_workload(scenario: Scenario) -> str:
     return repr((scenario.to_dict()["workload"], scenario.dtype))
 
 
+def inspect_model(function: Callable[[Scenario], T], scenario: Scenario) -> T:
+    """Return ``function(scenario)``, which builds the scenario's model. With a cluster, a node calls it.
+
+    Raises:
+        InputError: with the message of any error on the node.
+    """
+    if not has_cluster():
+        with preserve_user_state():
+            return function(scenario)
+    name = "a check of the model"
+    results, failures = _call_on_nodes(function, {name: scenario})
+    if failures:
+        raise InputError(failures[name])
+    return results[name]
+
+
 def find_starts(points: Sequence[Point]) -> tuple[dict[str, SharedStart], dict[str, str]]:
     """Have a node build each workload that this command has not yet built.
 
     Returns:
         By the name of a point: its start, and else the error with which it could not be built.
     """
-    from simdist.ray.tasks import run_folder_jobs
-
     known: dict[str, SharedStart] = pin_value("starts", dict)
     workloads = {point.name: _describe_workload(point.scenario) for point in points}
     failures: dict[str, str] = {}
     # A point may fail for its mesh or its optimizer, so the next one of the workload takes its turn.
     while waiting := [one for one in points if workloads[one.name] not in known and one.name not in failures]:
         first = {workloads[point.name]: point for point in reversed(waiting)}.values()
-        jobs = [make_job(one.name, partial(_build, _pack_for_cluster(one.scenario)), one.scenario) for one in first]
-        with locked_tempdir() as scratch:
-            for name, message in run_folder_jobs(jobs, scratch, None, print_notice, here=False):
-                if message:
-                    failures[name] = message
-                    continue
-                state, seed, node = pickle.loads((scratch / name / _START_FILE).read_bytes())
-                libraries = replace(state, place="the driver", libraries=find_versions(state.libraries))
-                known[workloads[name]] = SharedStart(state, seed, node, libraries)
+        starts, failed = _call_on_nodes(_build_start, {point.name: point.scenario for point in first})
+        failures |= failed
+        for name, start in starts.items():
+            libraries = replace(start.state, place="the driver", libraries=find_versions(start.state.libraries))
+            known[workloads[name]] = replace(start, libraries=libraries)
     return {name: known[workload] for name, workload in workloads.items() if name not in failures}, failures
 
 
-def _build(inputs: DriverInputs, folder: Path) -> str:
-    """Write this node's start to ``folder``, and return an error message, or an empty string on success."""
+def _call_on_nodes(
+    function: Callable[[Scenario], T], scenarios: Mapping[str, Scenario]
+) -> tuple[dict[str, T], dict[str, str]]:
+    """Return by name the results of ``function`` on the cluster, and the error messages of the calls that fail."""
+    from simdist.ray.tasks import run_folder_jobs
+
+    jobs = [make_job(name, partial(_call, function, _pack_for_cluster(one)), one) for name, one in scenarios.items()]
+    with locked_tempdir() as scratch:
+        messages = dict(run_folder_jobs(jobs, scratch, None, print_notice, here=False))
+        files = {name: scratch / name / _RESULT_FILE for name, message in messages.items() if not message}
+        results = {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
+    return results, {name: message for name, message in messages.items() if message}
+
+
+def _call(function: Callable[[Scenario], object], inputs: DriverInputs, folder: Path) -> str:
+    """Write the function's result to ``folder``, and return an error message, or an empty string on success."""
     try:
         scenario = pin_commits(load_checked(inputs, None))  # the driver may have no access to huggingface.co
-        with inputs.explain_errors():
-            state = _describe_own(scenario)
+        with inputs.explain_errors(), preserve_user_state():
+            result = function(scenario)
     except Exception as error:  # a failed point must not abort the others
         return format_point_error(error)
     folder.mkdir(parents=True)
-    (folder / _START_FILE).write_bytes(pickle.dumps((state, scenario.seed, get_node_id())))
+    (folder / _RESULT_FILE).write_bytes(pickle.dumps(result))
     return ""
+
+
+def _build_start(scenario: Scenario) -> SharedStart:
+    state = _describe_own(scenario)
+    return SharedStart(state, scenario.seed, get_node_id(), state)
 
 
 @preserve_user_state()
