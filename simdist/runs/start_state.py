@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from importlib import import_module, metadata
 from types import ModuleType
 from typing import Any
@@ -231,6 +231,14 @@ def _find_version(package: str) -> str | None:
         return None
     if isinstance(version := getattr(module, "__version__", None), str):
         return version
-    if is_user_namespace(vars(module)):  # whose code is hashed instead
+    if not getattr(module, "__file__", None) or is_user_namespace(vars(module)):  # the user's code is hashed instead
         return None
-    return next(map(metadata.version, metadata.packages_distributions().get(package, ())), None)
+    return _find_installed_version(package)
+
+
+@cache
+def _find_installed_version(package: str) -> str | None:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:  # the distribution has another name, and searching for it takes a second
+        return next(map(metadata.version, metadata.packages_distributions().get(package, ())), None)

@@ -20,7 +20,7 @@ from simdist.runs.sweep import shared_starts
 from tests.ray.several_nodes import STORE, cluster_of
 
 transformers = pytest.importorskip("transformers")
-pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = pytest.mark.slow
 
 OLD = "a" * 40
 NEW = "b" * 40
@@ -104,6 +104,7 @@ def test_nodes_and_a_resumed_run_take_the_drivers_commit(address, tmp_path):
     assert resumed.record.environment["notes"] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "named"), [("behind", f"lab/behind.*{NEW}.*Ray node"), ("module", "Ray node.*bias")])
 def test_a_stale_node_is_refused(address, model, named):
     with pytest.raises(InputError, match=named):
@@ -117,6 +118,7 @@ def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
     assert len({start["weights"]["bias"] for start in finished}) == 1
 
 
+@pytest.mark.exhaustive
 def test_the_drivers_library_versions_bind_a_sweep(address, monkeypatch):
     monkeypatch.setattr(shared_starts, "find_versions", lambda names: dict.fromkeys(names, "5.3.0"))
     with pytest.raises(RunError, match=r"transformers 5\.3\.0 on the driver; transformers .* on the Ray node"):
@@ -144,6 +146,18 @@ def test_a_study_on_the_cluster_builds_and_retimes_nothing_on_the_driver(address
         assert found[key] == expected[key]
 
 
+@pytest.mark.exhaustive
+def test_a_head_without_transformers_tunes_on_nodes_that_have_it(address, monkeypatch):
+    for name in ("transformers", "huggingface_hub"):
+        monkeypatch.setitem(sys.modules, name, None)
+    over = {"optimizer.lr": [0.1, 0.2]}
+    tuned = simdist.tune(describe("both"), over, seeds=[0], trials=2, ray_address=address, progress=False)
+    commits = [json.loads(file.read_text())["model"]["commits"] for file in tuned.folder.rglob("environment.json")]
+    assert len(commits) == 2
+    assert commits[0] == commits[1]
+
+
+@pytest.mark.exhaustive(keep=["module"])
 @pytest.mark.parametrize(("model", "named"), [("module", "bias"), ("behind", NEW)])
 def test_the_ranks_of_a_measurement_compare_their_starts(caches, model, named):
     Path("scenario.yaml").write_text(describe(model).to_yaml())

@@ -1,0 +1,105 @@
+"""A command resolves a revision once, and a sweep's nodes share one start. No test here loads transformers."""
+
+import pickle
+from dataclasses import replace
+
+import pytest
+
+from simdist import Scenario
+from simdist.errors import InputError
+from simdist.runs.input_consistency import DriverInputs
+from simdist.runs.start_state import check_commits, pin_commits
+from simdist.runs.sweep import shared_starts
+from simdist.runs.sweep.runner import Point
+from simdist.runs.user_code import watch_user_code
+from simdist.scenario.overrides import override
+from simdist.workloads.hugging_face import hash_model_files
+from tests.runs.test_start_state import DISK, make_scenario
+
+OLD = "a" * 40
+NEW = "b" * 40
+
+
+@pytest.fixture
+def publish(tmp_path, monkeypatch):
+    """A function that puts a commit with one file into an offline cache, and points a branch to it."""
+    constants = pytest.importorskip("huggingface_hub.constants")
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+
+    def add(name, branch, commit, file="config.json"):
+        folder = tmp_path / f"models--lab--{name}"
+        for path, text in ((folder / "snapshots" / commit / file, "{}"), (folder / "refs" / branch, commit)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+    return add
+
+
+def test_a_revision_is_resolved_once_per_command_and_reaches_the_nodes(publish, monkeypatch):
+    monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)
+    workload = {"name": "transformers", "model": "lab/base", "revision": "dev", "tokenizer": "lab/words"}
+    scenario = Scenario(workload=workload, optimizer={"name": "sgd", "lr": 0.1})
+    publish("base", "dev", OLD)
+    publish("words", "main", NEW, "tokenizer.json")
+    with watch_user_code():
+        pinned = pin_commits(scenario)
+        publish("base", "dev", NEW)
+        assert pin_commits(scenario).workload.commits == {"lab/base": OLD, "lab/words": NEW}
+    assert pin_commits(scenario).workload.commits["lab/base"] == NEW
+    assert pinned == scenario
+    inputs = pickle.loads(pickle.dumps(DriverInputs.from_scenario(override(pinned, {"workload.batch": 1}), None)))
+    received = pin_commits(inputs.load_scenario()).workload
+    assert (received._revision, received._tokenizer_revision) == (OLD, NEW)
+    assert not override(pinned, {"workload.revision": "main"}).workload.commits
+
+
+def test_a_node_without_the_commit_is_named(publish):
+    publish("base", "main", OLD)
+    check_commits({"lab/base": OLD}, "node B")
+    with pytest.raises(InputError, match=f"lab/base.*{NEW}.*node B"):
+        check_commits({"lab/base": NEW}, "node B")
+
+
+def test_only_the_files_that_a_model_loads_are_hashed(tmp_path):
+    for name in ("config.json", "model.safetensors", "README.md", "training_args.bin"):
+        (tmp_path / name).write_text(name)
+    hashes = hash_model_files(str(tmp_path), with_weights=True)
+    assert sorted(hashes) == ["config.json", "model.safetensors"]
+    assert len({*hashes.values()}) == 2
+    assert [*hash_model_files(str(tmp_path), with_weights=False)] == ["config.json"]
+
+
+@pytest.fixture
+def move_to(monkeypatch):
+    """A function that makes this process a new one on the named node, where Ray's tasks then run."""
+
+    def run_here(jobs, into, *args, **kwargs):
+        return [(job.name, job.fill(into / job.name)) for job in jobs]
+
+    def move(node):
+        for module in ("runs.sweep.shared_starts", "runs.input_consistency"):
+            monkeypatch.setattr(f"simdist.{module}.format_node_name", lambda: node)
+        monkeypatch.setattr(shared_starts, "get_node_id", lambda: node)
+        monkeypatch.setattr(shared_starts, "_built", {})
+        monkeypatch.setattr("simdist.runs.start_state.is_built_again", lambda scenario: False)
+
+    monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)
+    monkeypatch.setattr("simdist.ray.tasks.run_folder_jobs", run_here)
+    return move
+
+
+@pytest.mark.parametrize(("key", "value", "named"), [("weight", 3.0, "node A.*frozen"), ("examples", 33, "the data")])
+def test_a_node_compares_itself_before_a_point_of_another_seed(move_to, monkeypatch, key, value, named):
+    scenarios = {"too long": make_scenario(steps=10**15), "first": make_scenario(), "second": make_scenario(seed=1)}
+    move_to("node A")
+    starts, failures = shared_starts.find_starts([Point(name, {}, one) for name, one in scenarios.items()])
+    assert [*failures] == ["too long"]
+    inputs = replace(shared_starts.pack_inputs(scenarios["second"], starts["second"]), imported={})
+    move_to("node B")
+    assert shared_starts.load_checked(inputs, starts["second"]).seed == 1
+    move_to("node C")
+    monkeypatch.setitem(DISK, key, value)
+    with pytest.raises(InputError, match=named) as caught:
+        shared_starts.load_checked(inputs, starts["second"])
+    assert "node C" in str(caught.value)
