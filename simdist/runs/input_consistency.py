@@ -28,7 +28,7 @@ from simdist.registry import MAIN, hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.start_state import StartState, check_commits, check_start, describe_start
+from simdist.runs.start_state import StartState, check_commits, check_libraries, check_start, describe_start
 from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_commits, attach_config, get_attached_config, get_commits
@@ -56,6 +56,7 @@ class DriverInputs:
         store_name: the name under which the processes of a machine share an offloaded model.
         commits: the commit of each model or tokenizer from huggingface.co.
         inputs: the result of :func:`hash_inputs`, if the driver builds no model.
+        libraries: in that case, the driver's versions of the libraries that the run computes with.
     """
 
     config: PortableConfig
@@ -69,6 +70,7 @@ class DriverInputs:
     store_name: str | None = None
     commits: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[str, str] = field(default_factory=dict)
+    libraries: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def from_task(cls, scenario: Scenario, task: Task) -> DriverInputs:
@@ -111,6 +113,8 @@ class DriverInputs:
         Args:
             build_again: returns a second task like ``task``, for :func:`simdist.runs.start_state.check_start`.
         """
+        if self.libraries:
+            check_libraries(("the driver", self.libraries), format_node_name())
         if mismatches := ", ".join(self._find_mismatches(scenario, task)):
             raise InputError(
                 f"{mismatches}: got different contents on {format_node_name()} than on the driver; expected the same "

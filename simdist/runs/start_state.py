@@ -83,11 +83,6 @@ class StartState:
         pairs |= {name: (own, other.buffers[name]) for name, own in self.buffers.items() if name in other.buffers}
         return [name for name, (own, theirs) in pairs.items() if not (own and theirs and _match(own, theirs, is_exact))]
 
-    def describe_libraries(self, place: str, versions: Mapping[str, str]) -> str:
-        """Describe the libraries of which another ``place`` has other ``versions``, or return an empty string."""
-        shared = {name: name for name in self.libraries if name in versions}
-        return describe_mismatches([(self.place, self.libraries), (place, versions)], shared)
-
 
 def describe_start(scenario: Scenario, task: Task, place: str) -> StartState:
     """Return the start of ``task``, which this process has built from ``scenario``, and not yet trained."""
@@ -96,14 +91,20 @@ def describe_start(scenario: Scenario, task: Task, place: str) -> StartState:
         weights = {name: _summarize(x) for name, x in _iter_initial(scenario, task)}
         buffers = {f"{name}{[*x.shape]}": _summarize(x) for name, x in {**task.constants(), **task.buffers()}.items()}
     config = describe_model(scenario).get("model", {}).get("config", {})
-    libraries = find_versions(_list_libraries(scenario, task))
+    libraries = find_versions(list_libraries(scenario, task.list_classes()))
     commits = get_commits(scenario)
     return StartState(place, weights, buffers, libraries, get_fingerprint(), config, commits, is_built_again(scenario))
 
 
-def check_libraries(expected: StartState, place: str) -> None:
-    """Raise InputError if this process, at ``place``, has other versions of the libraries than ``expected``."""
-    if mismatch := expected.describe_libraries(place, find_versions(expected.libraries)):
+def describe_other_versions(*places: tuple[str, Mapping[str, str]]) -> str:
+    """Describe the libraries that all named places have, but in different versions, or return an empty string."""
+    shared = {name: name for name in places[0][1] if all(name in versions for _, versions in places)}
+    return describe_mismatches(places, shared)
+
+
+def check_libraries(expected: tuple[str, Mapping[str, str]], place: str) -> None:
+    """Raise InputError if this process, at ``place``, has other versions than the ``expected`` place and versions."""
+    if mismatch := describe_other_versions(expected, (place, find_versions(expected[1]))):
         raise InputError(f"got libraries whose versions differ: {mismatch}; expected the same versions everywhere")
 
 
@@ -116,7 +117,7 @@ def check_start(expected: StartState, own: StartState, build_again: Callable[[],
     Raises:
         InputError: if the libraries, the model's configuration or its repeatable weights differ.
     """
-    check_libraries(expected, own.place)
+    check_libraries((expected.place, expected.libraries), own.place)
     if differences := [*list_differences(expected.config, own.config)]:
         raise InputError(
             f"workload.model: got another configuration on {own.place} than on {expected.place}, which has "
@@ -139,7 +140,7 @@ def check_start(expected: StartState, own: StartState, build_again: Callable[[],
 
 def review_resumed_start(stored: StartState, own: StartState) -> Iterator[str]:
     """Yield warnings about what has changed since a run started. Its checkpoint replaces the parameters."""
-    if mismatch := stored.describe_libraries("resuming", own.libraries):
+    if mismatch := describe_other_versions((stored.place, stored.libraries), ("resuming", own.libraries)):
         yield f"warning: this run's libraries have changed ({mismatch}), so its results may differ from here on"
     if changed := [repr(name) for name in stored.list_changed(own)]:
         yield (
@@ -202,10 +203,10 @@ def _match(one: str, other: str, is_exact: bool) -> bool:
     return own_checksum == other_checksum or (is_close and not is_exact)
 
 
-def _list_libraries(scenario: Scenario, task: Task) -> list[str]:
-    """Return the packages that define the model's layers or a named method, or that the user's code computes with."""
+def list_libraries(scenario: Scenario, classes: Iterable[type] = ()) -> list[str]:
+    """Return the packages that define the ``classes`` or a named method, or that the user's code computes with."""
     plain = scenario.to_dict()
-    modules = {base.__module__ for kind in task.list_classes() for base in kind.__mro__}
+    modules = {base.__module__ for kind in classes for base in kind.__mro__}
     modules |= {reference.source for reference in find_references(plain) if not reference.source.endswith(".py")}
     packages = {module.partition(".")[0] for module in modules}
     reached = list_reached_packages(plain) - packages - VERSIONS.keys() - sys.stdlib_module_names

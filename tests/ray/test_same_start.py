@@ -120,7 +120,7 @@ def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
 
 @pytest.mark.exhaustive
 def test_the_drivers_library_versions_bind_a_sweep(address, monkeypatch):
-    monkeypatch.setattr(shared_starts, "find_versions", lambda names: dict.fromkeys(names, "5.3.0"))
+    monkeypatch.setattr(shared_starts, "find_versions", lambda names: {"transformers": "5.3.0"})
     with pytest.raises(RunError, match=r"transformers 5\.3\.0 on the driver; transformers .* on the Ray node"):
         simdist.sweep(Sweep(base=describe("both"), over={"seed": [0]}), ray_address=address, progress=False)
 

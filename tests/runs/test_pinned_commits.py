@@ -1,9 +1,12 @@
 """A command resolves a revision once, and a sweep's nodes share one start. No test here loads transformers."""
 
 import pickle
+import sys
 from dataclasses import replace
+from types import ModuleType
 
 import pytest
+import torch
 
 from simdist import Scenario
 from simdist.errors import InputError
@@ -103,3 +106,17 @@ def test_a_node_compares_itself_before_a_point_of_another_seed(move_to, monkeypa
     with pytest.raises(InputError, match=named) as caught:
         shared_starts.load_checked(inputs, starts["second"])
     assert "node C" in str(caught.value)
+
+
+def test_the_library_of_a_later_points_optimizer_is_compared_with_the_drivers(move_to, monkeypatch):
+    library = ModuleType("updates")
+    vars(library).update(__version__="1.0", Descent=type("Descent", (torch.optim.SGD,), {"__module__": "updates"}))
+    monkeypatch.setitem(sys.modules, "updates", library)
+    first = make_scenario(workload="teacher")
+    second = make_scenario(workload="teacher", optimizer={"name": "updates:Descent", "lr": 0.1})
+    move_to("node A")
+    starts, _ = shared_starts.find_starts([Point("first", {}, first), Point("second", {}, second)])
+    inputs = shared_starts.pack_inputs(second, starts["second"])
+    library.__version__ = "1.1"
+    with pytest.raises(InputError, match=r"updates 1\.0 on the driver; updates 1\.1 on node A"):
+        shared_starts.load_checked(inputs, starts["second"])

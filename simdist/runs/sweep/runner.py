@@ -23,7 +23,7 @@ from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
-from simdist.runs.start_state import StartState
+from simdist.runs.start_state import StartState, describe_other_versions
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
@@ -461,7 +461,8 @@ def _iter_other_starts(
             continue
         plain = scenarios[name].to_dict()
         other_name, other = first.setdefault(repr(plain["workload"]), (name, own))
-        if own.commits != other.commits or own.describe_libraries(other_name, other.libraries):
+        mismatch = describe_other_versions((name, own.libraries), (other_name, other.libraries))
+        if mismatch or own.commits != other.commits:
             yield f"{other_name} and {name}"
             continue
         # A schedule may adapt the model.

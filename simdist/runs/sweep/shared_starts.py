@@ -7,7 +7,7 @@ builds the model. Every other node builds it with the same seed, and compares, b
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -23,10 +23,10 @@ from simdist.runs.builders import build_task
 from simdist.runs.input_consistency import DriverInputs, hash_inputs
 from simdist.runs.start_state import (
     StartState,
-    check_libraries,
     check_start,
     describe_start,
     find_versions,
+    list_libraries,
     pin_commits,
 )
 from simdist.runs.sweep.runner import Point, format_point_error
@@ -46,16 +46,11 @@ _RESULT_FILE = "result.pickle"
 
 @dataclass(frozen=True)
 class SharedStart:
-    """The model that the Ray node with the ID ``node`` has built with ``seed``, and the libraries' versions.
-
-    Attributes:
-        libraries: the same state with the driver's versions, of the libraries that it has.
-    """
+    """The model that the Ray node with the ID ``node`` has built with ``seed``."""
 
     state: StartState
     seed: int
     node: str
-    libraries: StartState
 
 
 #: In a task's process, its own start for each that it was compared with. Only a first build is free of caches.
@@ -74,13 +69,14 @@ def pack_inputs(scenario: Scenario, start: SharedStart | None) -> DriverInputs:
     """Return a point's scenario for a task. With a ``start``, that runs on a cluster, and compares its inputs."""
     if start is None:
         return DriverInputs.from_scenario(pin_commits(scenario), None)
-    return _pack_for_cluster(attach_commits(scenario, start.state.commits))
+    return _pack_for_cluster(attach_commits(scenario, start.state.commits), start.state.libraries)
 
 
-def _pack_for_cluster(scenario: Scenario) -> DriverInputs:
+def _pack_for_cluster(scenario: Scenario, libraries: Iterable[str] = ()) -> DriverInputs:
     scenario = pin_commits(scenario)
     hashes = pin_value(("inputs", _describe_workload(scenario), scenario.seed), partial(hash_inputs, scenario))
-    return replace(DriverInputs.from_scenario(scenario, None), inputs=hashes)
+    inputs = DriverInputs.from_scenario(scenario, None)
+    return replace(inputs, inputs=hashes, libraries=find_versions([*libraries, *list_libraries(scenario)]))
 
 
 def _describe_workload(scenario: Scenario) -> str:
@@ -117,9 +113,7 @@ def find_starts(points: Sequence[Point]) -> tuple[dict[str, SharedStart], dict[s
         first = {workloads[point.name]: point for point in reversed(waiting)}.values()
         starts, failed = _call_on_nodes(_build_start, {point.name: point.scenario for point in first})
         failures |= failed
-        for name, start in starts.items():
-            libraries = replace(start.state, place="the driver", libraries=find_versions(start.state.libraries))
-            known[workloads[name]] = replace(start, libraries=libraries)
+        known |= {workloads[name]: start for name, start in starts.items()}
     return {name: known[workload] for name, workload in workloads.items() if name not in failures}, failures
 
 
@@ -151,8 +145,7 @@ def _call(function: Callable[[Scenario], object], inputs: DriverInputs, folder: 
 
 
 def _build_start(scenario: Scenario) -> SharedStart:
-    state = _describe_own(scenario)
-    return SharedStart(state, scenario.seed, get_node_id(), state)
+    return SharedStart(_describe_own(scenario), scenario.seed, get_node_id())
 
 
 @preserve_user_state()
@@ -165,8 +158,6 @@ def load_checked(inputs: DriverInputs, start: SharedStart | None) -> Scenario:
     with inputs.explain_errors():
         scenario = inputs.load_scenario()
         inputs.install_tensors(scenario)
-        if start is not None:
-            check_libraries(start.libraries, format_node_name())
         inputs.check(scenario, None)
         if start is not None and start.node != get_node_id():
             _compare(start.state, partial(_describe_own, override(scenario, {"seed": start.seed})))
