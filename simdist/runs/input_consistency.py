@@ -139,12 +139,12 @@ class DriverInputs:
 
     def _find_mismatches(self, scenario: Scenario, task: Task | None) -> Iterator[str]:
         workload = self.config.data["workload"]
+        data = f"the data of {workload.get('corpus') or 'the workload'}"
         if task is not None and self.data not in (None, task.data_hash):
-            yield f"the data of {workload.get('corpus') or 'the workload'}"
+            yield data
         for name, digest in hash_inputs(scenario).items() if self.inputs else ():
             if self.inputs.get(name, digest) != digest:
-                sources = (workload[key] for key in ("model", "corpus", "dataset") if key in workload)
-                yield f"{name} ({', '.join(sources)})"
+                yield data if name == "data" else f"{name} of {workload.get('model')}"
         yield from (name for name, digest in _hash_code(scenario).items() if self.code.get(name, digest) != digest)
         here, loaded = self.config.local_path, _user_module_files()
         for path, expected in self.imported.items():

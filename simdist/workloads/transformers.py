@@ -329,11 +329,10 @@ class Transformers(Workload):
             hugging_face.save_byte_tokenizer(folder)
 
     def hash_inputs(self, seed: int, dtype: torch.dtype) -> dict[str, str]:
-        files = hugging_face.hash_model_files(self.model, self.pretrained)
-        hashes = {f"the model's {name}": digest for name, digest in files.items()}
+        hashes = hugging_face.hash_model_files(self.model, self.pretrained)
         with suppress(InputError):  # the driver may lack transformers
             text, _ = self._load_data(self.load_config(), seed, torch.device("cpu"))
-            hashes["the data"] = text.sha256() if isinstance(text, RecordBatches) else text.sha256
+            hashes["data"] = text.sha256() if isinstance(text, RecordBatches) else text.sha256
         return hashes
 
     @property

@@ -172,7 +172,7 @@ class ModuleWorkload(Workload):
         with open_loan() as loan:
             # Only batches depend on the model's padding.
             parts = self._load_data(loan, seed, dtype, torch.device("cpu"), TokenCollator(torch.nn.Identity()))
-            return {"the data": " ".join(part.sha256() for part in parts if part is not None)}
+            return {"data": " ".join(part.sha256() for part in parts if part is not None)}
 
     def _build_task(self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         with import_and_seed(self.model, "model", f"{seed}/model"):

@@ -433,8 +433,8 @@ class Workload(Settings, ABC):
         return {}
 
     def hash_inputs(self, seed: int, dtype: torch.dtype) -> dict[str, str]:
-        """Return hashes of the data and of a model's files, by description, without creating a model's weights."""
-        return {"the data": self.build(seed, dtype, torch.device("cpu")).data_hash}
+        """Return hashes of the ``data`` and of a model's files, by name, without creating a model's weights."""
+        return {"data": self.build(seed, dtype, torch.device("cpu")).data_hash}
 
     def count_unfused_elements(self) -> int:
         """Return how many extra activation elements unfused attention stores for one worker's batch.

@@ -150,7 +150,7 @@ def test_the_data_is_hashed_without_the_model(monkeypatch):
     monkeypatch.delitem(DISK, "weight")
     before = hash_inputs(scenario)
     monkeypatch.setitem(DISK, "examples", 33)
-    assert before["the data"] != hash_inputs(scenario)["the data"]
+    assert before["data"] != hash_inputs(scenario)["data"]
 
 
 @pytest.mark.parametrize(("key", "named"), [("weight", "frozen.weight"), ("scale", "scale")])
