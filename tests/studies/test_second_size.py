@@ -195,7 +195,7 @@ def test_a_folder_cannot_make_a_report_load_a_model(folder, tmp_path, monkeypatc
     stored = yaml.safe_load((copy / "sweep.yaml").read_text())
     (copy / "sweep.yaml").write_text(yaml.safe_dump(stored | {"at_size": {"model": f"{tmp_path}/model.py:build"}}))
     monkeypatch.setattr(building, "start_link_map", lambda _: lambda completed: completed)
-    monkeypatch.setattr(building, "_explain", lambda own, _: own)
+    monkeypatch.setattr(building, "_start_explaining", lambda own, _: lambda: own)
     found = build_comparison([copy], explained=True)
     assert found.at_size is None
     assert "at_size.model" in found.notes[-1]
