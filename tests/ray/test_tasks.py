@@ -90,6 +90,13 @@ def test_folders_arrive_whole_and_earlier_attempts_resume(here: bool | None, tmp
     assert (tmp_path / "b" / "link").is_symlink(), "what did not travel stays"
 
 
+def test_a_ray_client_gets_a_folder_without_a_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray_tasks, "is_client", lambda: True)
+    call = FolderJob("a", functools.partial(fill, {"deep/one": b"1"}, "loss is nan"))
+    assert [*run_folder_jobs([call], tmp_path, None, never, here=False)] == [("a", "loss is nan")]
+    assert files_in(tmp_path) == {"a/deep/one": b"1"}
+
+
 def test_foreign_folder_and_results_are_both_kept(tmp_path: Path) -> None:
     arrival = ray_travel.FolderReceiver(tmp_path / "point")
     arrival.write(("result", b"mine"))
