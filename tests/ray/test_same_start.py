@@ -17,6 +17,7 @@ from simdist.commands.study_command import study_command
 from simdist.errors import InputError, RunError
 from simdist.runs import builders
 from simdist.runs.sweep import shared_starts
+from simdist.scenario.overrides import override
 from tests.ray.several_nodes import STORE, cluster_of
 
 transformers = pytest.importorskip("transformers")
@@ -151,10 +152,10 @@ def test_a_head_without_transformers_tunes_on_nodes_that_have_it(address, monkey
     for name in ("transformers", "huggingface_hub"):
         monkeypatch.setitem(sys.modules, name, None)
     over = {"optimizer.lr": [0.1, 0.2]}
-    tuned = simdist.tune(describe("both"), over, seeds=[0], trials=2, ray_address=address, progress=False)
+    scenario = override(describe("both"), {"workload.revision": NEW})  # this head cannot say which main is current
+    tuned = simdist.tune(scenario, over, seeds=[0], trials=2, ray_address=address, progress=False)
     commits = [json.loads(file.read_text())["model"]["commits"] for file in tuned.folder.rglob("environment.json")]
-    assert len(commits) == 2
-    assert commits[0] == commits[1]
+    assert commits == [{"lab/both": NEW}] * 2
 
 
 @pytest.mark.exhaustive(keep=["module"])
