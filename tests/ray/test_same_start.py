@@ -159,7 +159,7 @@ def test_a_head_without_transformers_tunes_on_nodes_that_have_it(address, monkey
 
 
 @pytest.mark.exhaustive(keep=["module"])
-@pytest.mark.parametrize(("model", "named"), [("module", "bias"), ("behind", NEW)])
+@pytest.mark.parametrize(("model", "named"), [("module", "bias"), ("behind", NEW), ("both", None)])
 def test_the_ranks_of_a_measurement_compare_their_starts(caches, model, named):
     Path("scenario.yaml").write_text(describe(model).to_yaml())
     job = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(20000 + os.getpid() % 10000)}
@@ -171,6 +171,5 @@ def test_the_ranks_of_a_measurement_compare_their_starts(caches, model, named):
         ranks.append(subprocess.Popen(command, env=os.environ | job | own, stderr=subprocess.PIPE, text=True))
     for process in ranks:
         error = process.communicate(timeout=300)[1]
-        assert process.returncode
-        assert "rank 1" in error
-        assert named in error
+        assert bool(process.returncode) == bool(named), error
+        assert named is None or ("rank 1" in error and named in error)
