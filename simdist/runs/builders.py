@@ -35,7 +35,6 @@ from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.program.exchange_options import ExchangeOptionsProgram
 from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.ray.notices import post_notice
-from simdist.ray.runtime_env import explain_missing_uploads
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs, build_for_actors
 from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
@@ -274,7 +273,7 @@ def list_saved_cohorts(scenario: Scenario, checkpoint: Checkpoint | None) -> lis
 
     Stacked states resume only in the same groups, whereas the default number of actors depends on the cluster.
     """
-    if checkpoint is None or scenario.engine.actors or scenario.engine.workers_per_actor:
+    if checkpoint is None or not _has_default_actors(scenario):
         return None
     mesh = checkpoint.scenario["mesh"]
     is_same_mesh = (mesh["replicas"], mesh["shards"]) == (scenario.mesh.replicas, scenario.mesh.shards)
@@ -328,7 +327,7 @@ def build_engine(
             threads=resolve_num_threads(scenario),
             stacking=StackingMode(stacked, engine.chunk),
             address=ray_address,
-            squeeze=squeeze,
+            squeeze=squeeze or _has_default_actors(scenario),
             ports=engine.ports,
             transport=engine.transport,
             needs=_list_needs(scenario, job, blocks),
@@ -387,7 +386,7 @@ def build_event_engine(
             device=engine.device,
             threads=resolve_num_threads(scenario),
             address=ray_address,
-            squeeze=squeeze,
+            squeeze=squeeze or _has_default_actors(scenario),
             needs=[estimate_memory(scenario, len(block)) for block in blocks],
         )
     if engine.name == "stacked" and engine.threads is None:
@@ -397,13 +396,17 @@ def build_event_engine(
     return local
 
 
+def _has_default_actors(scenario: Scenario) -> bool:
+    return not (scenario.engine.actors or scenario.engine.workers_per_actor)
+
+
 def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> list[range]:
     """Return the range of workers assigned to each Ray actor."""
     from simdist.ray.placement import count_default_actors
 
     engine = scenario.engine
     # Counting a cluster's resources requires a connection, which an explicit number of actors makes unnecessary.
-    address = None if engine.actors or engine.workers_per_actor else ray_address
+    address = ray_address if _has_default_actors(scenario) else None
     default = count_default_actors(engine.device, address, resolve_num_threads(scenario))
     if engine.stacked and scenario.lockstep:
         default = count_stackable_blocks(scenario.workers, scenario.mesh.shards, default)
@@ -446,18 +449,18 @@ def _build_pacer(scenario: Scenario) -> PacingCallback:
     return Pacer(build_step_simulator(scenario), time.monotonic, guard_long_sleeps(time.sleep))
 
 
-@explain_missing_uploads()
 def _job_in_actor(
     inputs: DriverInputs, workers: int = 1, pads_stacks: bool = False, streams: bool = False
 ) -> tuple[Scenario, Job]:
-    # The driver has chosen for all actors, whose machines may differ.
-    scenario = override(inputs.load_scenario(), {"engine.streaming": streams})
-    require_determinism(scenario.engine.deterministic)  # for the life of the actor
-    inputs.install_tensors(scenario)
-    task = build_task(scenario, hosts_workers=True, shares_process=workers > 1, store_name=inputs.store_name)
-    inputs.check(scenario, task)
-    # The driver pads stacks if the checkpoint that it resumes has padded ones.
-    job = replace(build_job(scenario, task), pads_stacks=pads_stacks)
+    with inputs.explain_errors():
+        # The driver has chosen for all actors, whose machines may differ.
+        scenario = override(inputs.load_scenario(), {"engine.streaming": streams})
+        require_determinism(scenario.engine.deterministic)  # for the life of the actor
+        inputs.install_tensors(scenario)
+        build = functools.partial(build_task, scenario, hosts_workers=True, shares_process=workers > 1)
+        # The driver pads stacks if the checkpoint that it resumes has padded ones.
+        job = replace(build_job(scenario, build(store_name=inputs.store_name)), pads_stacks=pads_stacks)
+        inputs.check(scenario, job.task, lambda: build_job(scenario, build()).task)
     return scenario, _stream_if_requested(scenario, job, workers, post_notice)
 
 
