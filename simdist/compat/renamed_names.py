@@ -1174,7 +1174,6 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Members": "GroupWorkers",
         "TOGETHER": "TIME_RTOL",
         "drained": "simulate_round",
-        "seconds_alone": "simulate_uncontended",
     },
     "simdist.timing.compute.codec_profiles": {
         "FREE_OF_CHARGE": "CODEC_FREE",

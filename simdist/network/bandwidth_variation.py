@@ -55,6 +55,11 @@ def _check_sigma(value: float) -> float:
 class Variation(ABC):
     """Base class for piecewise-constant factors that scale link capacities over simulated time."""
 
+    @property
+    def nominal(self) -> Floats | float:
+        """The factors of undisturbed links, for which a library chooses its algorithms and channels."""
+        return 1.0
+
     @abstractmethod
     def factors(self, now: float) -> Floats:
         """Return each link's nonnegative capacity factor at time ``now`` (seconds, at least zero)."""
@@ -69,6 +74,10 @@ class CombinedVariation(Variation):
 
     def __init__(self, parts: Sequence[Variation]) -> None:
         self._parts = tuple(parts)
+
+    @property
+    def nominal(self) -> Floats | float:
+        return math.prod(part.nominal for part in self._parts)
 
     def factors(self, now: float) -> Floats:
         first, *others = (part.factors(now) for part in self._parts)

@@ -6,6 +6,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Hashable, Sequence
+from copy import copy
 from functools import cached_property
 from numbers import Real
 from typing import Any, NamedTuple, TypeAlias
@@ -16,13 +17,19 @@ import numpy.typing as npt
 
 from simdist.errors import InputError, suggest
 from simdist.network.array_types import Floats, Links
+from simdist.network.bandwidth_variation import Variation
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS, LinkSettings
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
+from simdist.settings import is_built_in
 
 _LOOPBACK = Route((), 0.0)
 _PATH_RESULTS = "paths"
+#: The built-in settings that reach a network only as the rates and latencies of its links. All others identify routes.
+_LINK_VALUES = frozenset(
+    {"bandwidth", "bandwidths", "upload", "uploads", "speed", "jitter", "trace", "outages", "latency", "latencies"}
+)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
@@ -31,8 +38,8 @@ class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
     Networks share this object if two cache keys match. ``layout`` covers the topology and the routing policy.
-    ``limits`` covers the message overhead, the TCP windows, the workers' hosts and the intra-host links. ``paths`` is
-    equal if all routes cross the same links, whatever their latencies.
+    ``limits`` covers the workers' hosts and all other settings. ``paths`` is equal
+    if all routes cross the same links, whatever their latencies.
     """
 
     layout: object
@@ -169,13 +176,11 @@ class Network:
         assert len(self.islands) == len(self.hosts) == len(self.servers)
         _check_reachable(graph, self.hosts)
         names, bandwidths, link_of = _capacities(graph, settings.duplex)
-        self.variation = settings.variation(names, bandwidths)
         self._inside = IntraHostLinks(self.hosts, settings, len(names))
         self.links = (*names, *self._inside.links)
         self.link_of = link_of
         nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
-        self.capacities = nominal * (settings.speed or 1.0)
-        self.sharing = Sharing(self.capacities, self.variation, self.links)
+        self._set_rates(nominal * (settings.speed or 1.0), settings.variation(names, bandwidths))
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
         self.latencies = np.zeros((len(self.links), 2))
@@ -195,9 +200,8 @@ class Network:
         self.parallel_connections = settings.parallel_connections or 1.0
         # A RouteFinder searches on demand and so changes its own state; each thread needs its own.
         layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed
-        windows = settings.window, settings.wan_window, self.parallel_connections, type(settings).window_over
-        messages = self.evens_chunks, self.ideal_owners
-        limits = self._overhead, windows, self.hosts, self._inside.links, settings.host_latency, messages
+        ignored = _LINK_VALUES if is_built_in(settings) else ()  # a user's windows may follow from a rate
+        limits = self.hosts, type(settings), {key: repr(value) for key, value in settings if key not in ignored}
         alike = [known for known in tuple(_recent_routings) if known.layout == layout]
         shared = next((known for known in alike if known.limits == limits), None)
         if shared is None:
@@ -211,6 +215,28 @@ class Network:
         self._paths = shared.finder
         self._routes = shared.by_hosts
         self.route_results = shared.derived
+
+    def _set_rates(self, capacities: Floats, variation: Variation | None) -> None:
+        self.capacities = capacities
+        self.variation = variation
+        self.sharing = Sharing(capacities, variation, self.links)
+        for cached in ("_undisturbed", "capacity_order", "order_results"):
+            vars(self).pop(cached, None)
+
+    @property
+    def nominal(self) -> Network:
+        """This network without jitter and outages, and with the peak rates of a trace."""
+        return self._undisturbed or self
+
+    @cached_property
+    def _undisturbed(self) -> Network | None:
+        if self.variation is None:
+            return None
+        capacities = self.capacities.copy()
+        capacities[: len(self.links) - len(self._inside.links)] *= self.variation.nominal
+        undisturbed = copy(self)
+        undisturbed._set_rates(capacities, None)
+        return undisturbed
 
     @property
     def workers(self) -> int:

@@ -17,7 +17,6 @@ from simdist.network.array_types import Floats
 from simdist.network.bandwidth_variation import Variation
 from simdist.network.bottleneck_links import Mask
 from simdist.network.flow_simulator import Route, WindowLimit
-from simdist.network.max_min_fairness import Sharing
 from simdist.network.network import Network
 from simdist.network.topology import Topology
 
@@ -42,15 +41,12 @@ class RelaxedNetwork(Network):
         has_windows: bool = True,
     ) -> None:
         vars(self).update(vars(original))
-        for cached in ("capacity_order", "order_results"):
-            vars(self).pop(cached, None)
-        self.capacities = original.capacities.copy()
-        self.capacities[list(unlimited)] = UNLIMITED_RATE
-        if len(unlimited) == len(self.links):
-            self.variation = None
-        elif unlimited and original.variation is not None:
-            self.variation = _PartialVariation(original.variation, self.capacities < UNLIMITED_RATE)
-        self.sharing = Sharing(self.capacities, self.variation, self.links)
+        capacities = original.capacities.copy()
+        capacities[list(unlimited)] = UNLIMITED_RATE
+        variation = None if len(unlimited) == len(self.links) else original.variation
+        if unlimited and variation is not None:
+            variation = _PartialVariation(variation, capacities < UNLIMITED_RATE)
+        self._set_rates(capacities, variation)
 
         def relax(source: int, target: int) -> Route:
             route = original.route(source, target)
@@ -74,6 +70,10 @@ class _PartialVariation(Variation):
     def __init__(self, original: Variation, mask: Mask) -> None:
         self._original = original
         self._mask = mask
+
+    @property
+    def nominal(self) -> Floats | float:
+        return self._original.nominal
 
     def factors(self, now: float) -> Floats:
         factors = self._original.factors(now)

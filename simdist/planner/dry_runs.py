@@ -55,6 +55,12 @@ class _Cluster(NamedTuple):
 #: The latest built-in decoders of this process. Other models depend on files and code, which may change between plans.
 _decoders = deque[_Model](maxlen=16)
 _OPERATOR_SHAPES = MetaShapeCache(below_autograd=True)
+#: The keys of a scenario and of its mesh that are known to leave its model as it is. All others identify the model.
+_TRAINING_KEYS = frozenset(
+    {"name", "label", "steps", "optimizer", "schedule", "lr_schedule", "compression", "wire", "evaluation"}
+    | {"accumulate", "accumulate_sync", "activation_checkpointing", "clip_grad_norm", "network", "compute", "overlap"}
+)
+_SHARDING_KEYS = frozenset({"replicas", "shards", "sharding", "stages", "workers", "reshard_after_forward", "one_hop"})
 
 
 def is_built_in_decoder(scenario: Scenario) -> bool:
@@ -91,9 +97,8 @@ class SimulatorCache:
 
     def get_task(self, scenario: Scenario) -> Task:
         """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
-        # Everything that the task or its footprints depend on must be listed here.
-        split = scenario.mesh.tensor, scenario.mesh.sequence_parallel, scenario.mesh.experts
-        settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
+        mesh = {key: value for key, value in scenario.mesh if key not in _SHARDING_KEYS}
+        settings = {**{key: value for key, value in scenario if key not in _TRAINING_KEYS}, "mesh": mesh}
         is_decoder = is_built_in_decoder(scenario)
         models = _decoders if is_decoder else self._models
         for model in tuple(models):

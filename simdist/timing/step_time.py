@@ -191,7 +191,7 @@ class StepSimulator:
         self._times = CollectiveTimer(network, self.planner, shared=shared is not None)
         self._shared = shared or SharedResults()
         self._is_shared = shared is not None
-        self._contention = ContentionModel(network, self.planner, compute)
+        self._contention = ContentionModel(self.planner, compute)
         self._prepared: dict[StepGraph, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
         self._timings = BoundedCache[tuple[object, ...], StepTiming](self._MAX_CACHED)
@@ -200,7 +200,12 @@ class StepSimulator:
         #: Under ``overlap.buckets: auto``, each step's number, and the latest step with its number.
         self._buckets: dict[StepOps, int | None] = {}
         self._last_buckets: tuple[StepOps, int | None] | None = None
-        self._fixed: dict[tuple[int, bool], StepSimulator] = {}
+        self._fixed: dict[int, StepSimulator] = {}
+        #: The simulator without stragglers and varying links, if there are any. It chooses the buckets.
+        self._undisturbed = None
+        if chooses_buckets(self._overlap) and not self.is_stationary:
+            build = partial(type(self), exact=exact, shared=shared)
+            self._undisturbed = build(network.nominal, mesh, collectives, replace(compute, stragglers=None), overlap)
 
     @property
     def is_stationary(self) -> bool:
@@ -213,6 +218,8 @@ class StepSimulator:
 
     def choose_buckets(self, step: StepOps) -> int | None:
         """Return the number that ``overlap.buckets: auto`` takes for a step; None if it is given or has no effect."""
+        if self._undisturbed is not None:
+            return self._undisturbed.choose_buckets(step)
         if not chooses_buckets(self._overlap):
             return None
         if self._last_buckets is None or self._last_buckets[0] is not step:
@@ -243,22 +250,21 @@ class StepSimulator:
         return self._select(step)._simulate(step, lag, number, clock, in_flight)
 
     def _time_alone(self, step: StepOps, buckets: int) -> float:
-        return self._fix_buckets(buckets, straggles=False)._simulate(step, None, 1, 0.0, ()).duration
+        return self._fix_buckets(buckets)._simulate(step, None, 1, 0.0, ()).duration
 
     def _select(self, step: StepOps) -> StepSimulator:
         """Return the simulator with the number of buckets that a step takes."""
         buckets = self.choose_buckets(step)
-        return self if buckets is None else self._fix_buckets(buckets, straggles=True)
+        return self if buckets is None else self._fix_buckets(buckets)
 
-    def _fix_buckets(self, buckets: int, straggles: bool) -> StepSimulator:
-        """Return a simulator with the same caches, whose keys tell the graphs and the workers' speeds apart."""
-        if (buckets, straggles) not in self._fixed:
-            fixed = self._fixed[buckets, straggles] = copy(self)
+    def _fix_buckets(self, buckets: int) -> StepSimulator:
+        """Return a simulator with the same caches, whose keys tell the graphs apart."""
+        if buckets not in self._fixed:
+            fixed = self._fixed[buckets] = copy(self)
             fixed._overlap = fix_buckets(self._overlap, buckets)
-            fixed._compute = self._compute if straggles else replace(self._compute, stragglers=None)
             fixed._last = None
             fixed._fixed = {}  # a reference cycle would keep the cached timings until a full garbage collection
-        return self._fixed[buckets, straggles]
+        return self._fixed[buckets]
 
     def _list_plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
         return self._look_up(step).plans

@@ -54,11 +54,19 @@ class _TraceVariation(Variation):
         for one, divisor in zip(series, self._divisors, strict=True):
             _check_unit(path, one, divisor)
 
+    @property
+    def nominal(self) -> Floats:
+        return self._spread([max(one.values) for one in self._series])
+
     def factors(self, now: float) -> Floats:
         time = self._times[self._change_index(now)]
+        return self._spread([one.values[bisect_right(one.times, time) - 1] for one in self._series])
+
+    def _spread(self, values: Sequence[float]) -> Floats:
+        """Return the factor of each link, given a value of each series."""
         factors = np.ones(self._count)
-        for one, links, divisor in zip(self._series, self._links, self._divisors, strict=True):
-            factors[links] = one.values[bisect_right(one.times, time) - 1] / divisor
+        for value, links, divisor in zip(values, self._links, self._divisors, strict=True):
+            factors[links] = value / divisor
         return factors
 
     def next_change(self, now: float) -> float:

@@ -171,7 +171,7 @@ class RunSimulator:
             settings = self._override(run, changes)
         except InputError:
             return LinkUse()
-        key = (recording, repr(settings.overlap), settings.network.parallel_connections)
+        key = (recording, repr(settings))
         if key not in self._link_use:
             steps = self._steps[recording].recording.busiest_ops
             self._link_use[key] = measure_link_use(steps, settings.overlap, settings.network)

@@ -25,7 +25,7 @@ from simdist.timing.collectives.pipelined_durations import StreamLoadCache
 from simdist.timing.collectives.route_cache import RouteCache
 from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.timed_messages import MessageTable, list_routes, list_timed_phases, tabulate_messages
-from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases, simulate_uncontended
+from simdist.timing.collectives.uncontended import CollectiveProgress, run_phases
 from simdist.timing.color_refinement import assign_colors
 from simdist.timing.event.types import LazyAxisTable, MeshGroups
 from simdist.timing.graph.tasks import GraphTask
@@ -49,13 +49,13 @@ class AlgorithmSelector:
     def __init__(self, network: Network, mesh: tuple[int, ...], collectives: Collectives) -> None:
         self.mesh = mesh
         self.groups = MeshGroups(mesh)
-        self.route_cache = RouteCache(network)
-        self.load_cache = StreamLoadCache(network)
+        self.route_cache = RouteCache(network.nominal)
+        self.load_cache = StreamLoadCache(network.nominal)
         self._network = network
         self._collectives = collectives
         self._shapes = _tabulate_shapes(mesh, network.islands, network.servers, network.cards)
         # A user's rule may depend on more than its settings.
-        self._choices = CapacityCache[Plan](network, collectives if is_built_in(collectives) else None)
+        self._choices = CapacityCache[Plan](network.nominal, collectives if is_built_in(collectives) else None)
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
         self._users: dict[tuple[str, str, int, int], dict[Plan, list[int]]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
@@ -201,25 +201,19 @@ class AlgorithmSelector:
     def uncontended_seconds(
         self, group: tuple[int, ...], op: str, payload_bytes: int, root: int, plan: Plan, read: Mask | None = None
     ) -> float:
-        """Return the seconds that collective ``op`` takes with algorithm ``plan`` on an otherwise idle network.
+        """Return the seconds that collective ``op`` takes with algorithm ``plan`` on the idle, nominal network.
 
         The links whose capacities may affect the result are set to True in ``read``; shape [links].
         """
-        tabulate = partial(tabulate_messages, plan, op, payload_bytes, len(group), root, self._network.evens_chunks)
         stream = plan.stream(op, payload_bytes, len(group), root) if len(group) > 1 else None
         if stream is not None:
             loads = self.load_cache.get_loads([group], stream.edges)
             if read is not None:
                 read[loads.links[0]] |= ~self._network.long_distance_mask[loads.links[0]] if stream.as_known else True
-            if self._network.varies and not stream.as_known:
-                [tail] = loads.tails(stream, varies=True)
-                return self.simulate_stream(group, tabulate().rounds, tail)
             return float(loads.seconds(stream)[0])
         if read is not None:
             read[:] = True
         course = CollectiveProgress(1, plan.in_flight(op), asks=plan.asks(op))
-        if self._network.varies:
-            return simulate_uncontended(self._network, group, tabulate().rounds, course)
         phases = self.list_phases(plan, op, payload_bytes, len(group), root)
         for _ in run_phases(phases, self.route_cache, np.array([group], dtype=np.intp), course):
             pass

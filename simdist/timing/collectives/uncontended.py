@@ -8,14 +8,13 @@ from typing import TypeAlias
 
 import numpy as np
 
-from simdist.communication.algorithms.base import Round, Rounds
+from simdist.communication.algorithms.base import Round
 from simdist.communication.algorithms.transfers import IntArray, Phase
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
 from simdist.timing.collectives.route_cache import AnyRouteSet, RouteCache
 from simdist.timing.collectives.route_sets import Index, RouteSet, SegmentTimes
-from simdist.timing.collectives.segments import split_round
 
 #: The workers of each group, in group rank order.
 GroupWorkers: TypeAlias = "tuple[tuple[int, ...], ...]"
@@ -169,15 +168,3 @@ def simulate_round(
     acknowledged = arrived + np.array([route.ack_latency for route in routes])
     last = np.stack((left, arrived, acknowledged)).reshape(3, len(groups), -1).max(axis=2, initial=0.0)
     return SegmentTimes(last[0], last[1], last[2], empty=not any(size for *_, size in flows))
-
-
-def simulate_uncontended(network: Network, group: Sequence[int], rounds: Rounds, course: CollectiveProgress) -> float:
-    """Return the seconds that one process group needs for ``rounds`` of messages on an otherwise idle network.
-
-    ``course`` accumulates the times and must be newly created.
-    """
-    for transfers, repeat in rounds:
-        course.repeat_round(
-            [simulate_round(network, [group], part) for part in split_round(transfers, course.in_flight)], repeat
-        )
-    return float(course.end_times[0])

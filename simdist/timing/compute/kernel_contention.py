@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from weakref import WeakKeyDictionary
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.sections import find_sections
@@ -33,14 +32,12 @@ class ContentionModel:
     """Estimator of the compute time that workers lose to the kernels of collectives.
 
     Args:
-        network: routes and links between the workers.
         planner: selects the collective algorithm of each group.
         compute: provides the fraction of a collective's duration that overlapping compute loses, and the link rate at
             which that fraction applies.
     """
 
-    def __init__(self, network: Network, planner: AlgorithmSelector, compute: ComputeModel) -> None:
-        self._varies = network.varies
+    def __init__(self, planner: AlgorithmSelector, compute: ComputeModel) -> None:
         self._planner = planner
         self._compute = compute
         self._kernels: dict[tuple[str, str, int, int], float] = {}
@@ -57,8 +54,7 @@ class ContentionModel:
         share, links = self._compute.contention, self._compute.links
         if links is None:
             return share
-        # On time-varying links, a large probe would have to simulate very many capacity changes.
-        size = payload_bytes if self._varies else max(_PROBE_BYTES, payload_bytes)
+        size = max(_PROBE_BYTES, payload_bytes)
         members = len(self._planner.groups.by_axis[axis][0])
         seconds = self._seconds(axis, op, size, root)
         bus_bytes = _BUS_FACTORS.get(op, 1) * size * (members - 1) / members

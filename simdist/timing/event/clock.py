@@ -110,7 +110,7 @@ class EventClock(GraphExecutor):
         self._overlap = overlap or NoOverlap()
         self.buckets: dict[int, int] = {}
         self._shared_buckets = SharedBuckets(network, mesh, collectives, compute, self._overlap, graphs)
-        self._contention = ContentionModel(network, self._planner, compute)
+        self._contention = ContentionModel(self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
         self._patterns = WavePatterns()
         self._slowness = lru_cache(maxsize=256)(compute.slowness_at_step)

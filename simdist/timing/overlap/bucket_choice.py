@@ -1,6 +1,6 @@
 """The rule of ``overlap.buckets: auto``.
 
-A step takes the number of buckets with which it is shortest if it runs alone, at the start of the run and without
+A step takes the number of buckets with which it is shortest if it runs alone, on the nominal network and without
 stragglers. The choice needs no later step, so a run in progress, its retiming and its plan all make the same one.
 """
 
