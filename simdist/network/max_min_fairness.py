@@ -105,6 +105,8 @@ class Sharing:
         self.capacities = capacities
         self._variation = variation
         self._names = names
+        #: How often the capacities have been looked up anew.
+        self.changes = 0
         self._cache: dict[tuple[Links, ...], Floats] = {}
         # The capacities in effect during [_since, _until).
         self._current = capacities
@@ -126,6 +128,7 @@ class Sharing:
             self._since, self._until = now, self._variation.next_change(now)
             assert self._until > now
             self._cache.clear()
+            self.changes += 1
         return self._current
 
     def next_change(self, now: float) -> float:

@@ -64,6 +64,7 @@ class StepTiming:
         begin, end: start and end time of each task on each worker; shape [tasks, workers], possibly read-only.
         in_flight: the non-blocking collectives that outlast the step. Their end times here ignore later traffic.
         groups: the process groups, if payload sizes differ between them; otherwise None.
+        work: what simulating the step costs; see :class:`TaskTimes`.
     """
 
     duration: float
@@ -77,6 +78,7 @@ class StepTiming:
     end: Floats
     in_flight: tuple[InFlight, ...] = ()
     groups: MeshGroups | None = None
+    work: float = 0.0
 
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
@@ -422,6 +424,7 @@ def summarize_times(
         graph=graph,
         begin=times.begin,
         end=times.end,
+        work=times.work,
     )
 
 

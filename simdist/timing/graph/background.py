@@ -147,7 +147,7 @@ def simulate_with_background(
             alone = run(StepGraph((), (task,)), np.zeros((1, len(lag))), shifted.begin[number], clock - shift)
             delay = np.maximum(shifted.end[number] - alone.end[0], 0.0)
             in_flight.append(InFlight(task, owners, tuple((begin[number] + delay - advance).tolist())))
-    own = TaskTimes(begin[first:], end[first:], finish)
+    own = TaskTimes(begin[first:], end[first:], finish, shifted.work)
     return BackgroundTimes(own, begin[carried], end[carried], tuple(in_flight))
 
 

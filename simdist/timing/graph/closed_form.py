@@ -40,18 +40,22 @@ class TaskTimes:
     Attributes:
         begin, end: start and end times; shape [tasks, workers]. A collective starts when its last rank reaches it.
         finish: time at which each worker has finished all of its tasks; shape [workers].
+        work: what computing these times costs, in tasks of single workers in an event simulation.
     """
 
     begin: Floats
     end: Floats
     finish: Floats
+    work: float = 0.0
 
     def spread(self, classes: Index) -> TaskTimes:
         """Return the times of all workers, of which worker i has column ``classes[i]`` here. They may be read-only."""
-        if len(self.finish) > 1:
-            return TaskTimes(self.begin.take(classes, axis=1), self.end.take(classes, axis=1), self.finish[classes])
         shape = len(self.begin), len(classes)
-        return TaskTimes(np.broadcast_to(self.begin, shape), np.broadcast_to(self.end, shape), self.finish[classes])
+        begin, end = (
+            times.take(classes, axis=1) if len(self.finish) > 1 else np.broadcast_to(times, shape)
+            for times in (self.begin, self.end)
+        )
+        return TaskTimes(begin, end, self.finish[classes], self.work)
 
 
 class ClosedFormEvaluator:
@@ -105,7 +109,8 @@ class ClosedFormEvaluator:
         if not is_uncontended(self._uses, self._timer.num_links):
             return None
         end = np.array([lag, *ends])
-        return TaskTimes(np.array([lag, *begins])[1:], end[1:], end.max(axis=0)).spread(classes.of_workers)
+        work = len(ends) * (1 + len(lag) / (128 if self._timer.planner.has_constant_links else 8))
+        return TaskTimes(np.array([lag, *begins])[1:], end[1:], end.max(axis=0), work).spread(classes.of_workers)
 
     def _classify_workers(self) -> WorkerClasses:
         """Return the workers with equal tasks, whose process groups have equal partners and durations."""

@@ -26,6 +26,8 @@ from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 #: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
 #: worker. A replay of this size takes about a day.
 MAX_REPLAY_SIZE = 10**11
+#: So many messages cost as much to simulate as one task of one worker.
+_MESSAGES_PER_TASK = 32
 
 
 class FlowReplay(GraphExecutor):
@@ -78,8 +80,7 @@ class FlowReplay(GraphExecutor):
         Raises:
             RunError: if a transfer waits for a link that never recovers, or there are too many messages to simulate.
         """
-        if self._symmetry is None:
-            self._check_replay_size()
+        messages = self._count_messages() if self._symmetry is None else 0
         for worker, start in enumerate(self._lag.tolist()):
             self._carrier.call_at(start, partial(self._launch, worker, self._graph, self._seconds[:, worker].tolist()))
         while self._carrier.skip_to_next_event():
@@ -89,11 +90,11 @@ class FlowReplay(GraphExecutor):
         )
         self._processors.clear()  # they refer to this replay, which only a full garbage collection would then free
         finish = np.maximum(self._ends.max(axis=0, initial=0.0), self._lag)
-        times = TaskTimes(self._begins, self._ends, finish)
+        times = TaskTimes(self._begins, self._ends, finish, self._seconds.size + messages / _MESSAGES_PER_TASK)
         return times if self._symmetry is None else times.spread(self._symmetry.classes.worker_of)
 
-    def _check_replay_size(self) -> None:
-        """Raise RunError if the step has so many messages that simulating each one would take days."""
+    def _count_messages(self) -> int:
+        """Return the messages of the step, or raise RunError if simulating each one would take days."""
         messages = 0
         workers = len(self._lag)
         for task in self._graph.tasks:
@@ -108,6 +109,7 @@ class FlowReplay(GraphExecutor):
                         "network.routing=shortest, equal compute speeds), fewer workers, or no overlap "
                         "(overlap.policy=none)"
                     )
+        return messages
 
     def _communicate(self, worker: int, number: int) -> None:
         task = self._graph.tasks[number]

@@ -8,6 +8,7 @@ time must be equal too, because shifting its times would round them differently 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from dataclasses import replace
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -60,11 +61,11 @@ class SectionCache:
         times = self._times.get(key)
         if times is None:
             simulated = run(graph, seconds, lag)
-            times = TaskTimes(merge_columns(simulated.begin), merge_columns(simulated.end), simulated.finish)
+            times = replace(simulated, begin=merge_columns(simulated.begin), end=merge_columns(simulated.end))
             self._store(key, times)
         begin = np.broadcast_to(times.begin, seconds.shape)
         end = np.broadcast_to(times.end, seconds.shape)
-        return TaskTimes(begin, end, times.finish)
+        return TaskTimes(begin, end, times.finish, times.work)
 
     def _store(self, key: Hashable, times: TaskTimes) -> None:
         if self._elements > _MAX_ELEMENTS:

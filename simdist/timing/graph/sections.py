@@ -86,6 +86,7 @@ def simulate_sections(
     begins = []
     ends = []
     finish = lag
+    work = 0.0
     for number, (tasks, graph) in enumerate(parts):
         if number and finish.max() - finish.min() > TIME_RTOL * finish.max():
             return None
@@ -93,7 +94,8 @@ def simulate_sections(
         begins.append(times.begin)
         ends.append(times.end)
         finish = times.finish
-    return TaskTimes(_join_rows(begins, seconds.shape), _join_rows(ends, seconds.shape), finish)
+        work += times.work
+    return TaskTimes(_join_rows(begins, seconds.shape), _join_rows(ends, seconds.shape), finish, work)
 
 
 def _join_rows(parts: list[Floats], shape: tuple[int, ...]) -> Floats:
