@@ -23,6 +23,8 @@ from simdist.units import Seconds
 _MIN_PERIOD = 1e-6
 #: At this sigma, half of the factors are already below 0.0003, because their mean is fixed at one.
 _MAX_SIGMA = 4.0
+#: Stands for the length of a random variation: about thirty years.
+_ENDLESS_SECONDS = 1e9
 
 
 def _check_nonzero(value: float) -> float:
@@ -55,10 +57,17 @@ def _check_sigma(value: float) -> float:
 class Variation(ABC):
     """Base class for piecewise-constant factors that scale link capacities over simulated time."""
 
+    #: The seconds that a recording covers; zero for a variation that is not recorded.
+    span = 0.0
+
     @property
     def nominal(self) -> Floats | float:
         """The factors of undisturbed links, for which a library chooses its algorithms and channels."""
         return 1.0
+
+    def shift(self, fraction: float) -> Variation | None:
+        """Return the variation from ``fraction`` of its way on, or None if it has no effect in the long run."""
+        return _ShiftedVariation(self, fraction * (self.span or _ENDLESS_SECONDS))
 
     @abstractmethod
     def factors(self, now: float) -> Floats:
@@ -69,15 +78,40 @@ class Variation(ABC):
         """Return the first time after ``now`` at which a factor may change, or infinity if there is none."""
 
 
+class _ShiftedVariation(Variation):
+    """A variation whose time zero is at ``start`` seconds of another."""
+
+    def __init__(self, original: Variation, start: float) -> None:
+        self._original = original
+        self._start = start
+
+    @property
+    def nominal(self) -> Floats | float:
+        return self._original.nominal
+
+    def factors(self, now: float) -> Floats:
+        return self._original.factors(self._start + now)
+
+    def next_change(self, now: float) -> float:
+        change = self._original.next_change(self._start + now)
+        shifted = change - self._start
+        return shifted if self._start + shifted >= change else math.nextafter(shifted, math.inf)
+
+
 class CombinedVariation(Variation):
     """The product of several bandwidth variations on the same links."""
 
     def __init__(self, parts: Sequence[Variation]) -> None:
         self._parts = tuple(parts)
+        self.span = max(part.span for part in parts)
 
     @property
     def nominal(self) -> Floats | float:
         return math.prod(part.nominal for part in self._parts)
+
+    def shift(self, fraction: float) -> Variation | None:
+        parts = [shifted for part in self._parts if (shifted := part.shift(fraction))]
+        return CombinedVariation(parts) if parts else None
 
     def factors(self, now: float) -> Floats:
         first, *others = (part.factors(now) for part in self._parts)
@@ -164,6 +198,9 @@ class OutageVariation(Variation):
         ]
         self._count = len(links)
         self._changes = sorted({time for start, end, _ in self._spans for time in (start, end)})
+
+    def shift(self, fraction: float) -> None:
+        return None
 
     def factors(self, now: float) -> Floats:
         factors = np.ones(self._count)

@@ -234,9 +234,17 @@ class Network:
             return None
         capacities = self.capacities.copy()
         capacities[: len(self.links) - len(self._inside.links)] *= self.variation.nominal
-        undisturbed = copy(self)
-        undisturbed._set_rates(capacities, None)
-        return undisturbed
+        return self._copy(capacities, None)
+
+    def shift(self, fraction: float) -> Network:
+        """Return this network from a later time on; see :meth:`Variation.shift`."""
+        variation = self.variation and self.variation.shift(fraction)
+        return self._copy(self.capacities, variation) if variation else self.nominal
+
+    def _copy(self, capacities: Floats, variation: Variation | None) -> Network:
+        other = copy(self)
+        other._set_rates(capacities, variation)
+        return other
 
     @property
     def workers(self) -> int:

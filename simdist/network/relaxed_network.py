@@ -70,10 +70,15 @@ class _PartialVariation(Variation):
     def __init__(self, original: Variation, mask: Mask) -> None:
         self._original = original
         self._mask = mask
+        self.span = original.span
 
     @property
     def nominal(self) -> Floats | float:
         return self._original.nominal
+
+    def shift(self, fraction: float) -> Variation | None:
+        shifted = self._original.shift(fraction)
+        return shifted and _PartialVariation(shifted, self._mask)
 
     def factors(self, now: float) -> Floats:
         factors = self._original.factors(now)

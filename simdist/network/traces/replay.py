@@ -35,6 +35,7 @@ class _TraceVariation(Variation):
         series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
+        self.span = self._period or self._times[-1]
         self._count = len(links)
         self._links: list[list[int]] = []
         # Per series, the divisor that converts values to factors: the nominal bandwidths, or one.
@@ -57,6 +58,9 @@ class _TraceVariation(Variation):
     @property
     def nominal(self) -> Floats:
         return self._spread([max(one.values) for one in self._series])
+
+    def shift(self, fraction: float) -> Variation | None:
+        return super().shift(fraction) if any(min(one.values) < max(one.values) for one in self._series) else None
 
     def factors(self, now: float) -> Floats:
         time = self._times[self._change_index(now)]
