@@ -12,7 +12,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 from pydantic import AfterValidator
@@ -20,12 +20,49 @@ from pydantic import AfterValidator
 from simdist.errors import InputError
 from simdist.files.csv_reader import CsvTable, DecimalSeparator, read_csv_table
 from simdist.files.key_matching import normalize_key
+from simdist.network.array_types import Floats
 from simdist.network.lognormal import lognormal
 from simdist.registry import Registry
 from simdist.settings import AbsolutePath, Fraction, NonNegativeFloat, NonNegativeInt, Settings
 
 #: Maps a step (from 1) to each worker's slowdown factor: 1 is normal speed, 2 takes twice as long.
 SlownessFn: TypeAlias = "Callable[[int], tuple[float, ...]]"
+
+#: The steps from which the severity of random stragglers is estimated. A prime shares no factor with a period.
+_SURVEYED_STEPS = 2039
+#: A survey of rare stragglers holds about so many.
+_SURVEYED_STRAGGLERS = 8
+#: A survey covers at most so many first steps of a trace.
+_MAX_SURVEYED_TRACE = 2**20
+
+
+class Survey(NamedTuple):
+    """Steps that stand for all steps of a straggler model. A step's *severity* is its largest ``|factor - 1|``.
+
+    Attributes:
+        severities: that of each step of ``slowness``; shape [steps].
+        mean, error: the model's mean severity, and its relative uncertainty.
+    """
+
+    slowness: SlownessFn
+    severities: Floats
+    mean: float
+    error: float = 0.0
+
+    def draw(self, fraction: float, steps: int, periods: range) -> tuple[Stragglers, float]:
+        """Return consecutive steps, and the ratio of the mean severity to theirs in ``periods`` of so many ``steps``.
+
+        A uniform ``fraction`` selects them in proportion to that severity. The survey's last step leads to its first.
+        """
+        count = len(self.severities)
+        totals = np.append(0.0, np.cumsum(self.severities))
+        starts = np.arange(count) * steps % count
+        laps, stops = divmod(starts + len(periods) * steps, count)
+        sums = laps * totals[-1] + totals[stops] - totals[starts]
+        index = np.searchsorted(np.cumsum(sums), fraction * sums.sum(), side="right")
+        offset = int(starts[index]) - periods.start * steps - 1
+        drawn = _DrawnStragglers(at=lambda step: self.slowness((offset + step) % count + 1))
+        return drawn, self.mean * len(periods) * steps / sums[index]
 
 
 class Stragglers(Settings, ABC):
@@ -48,6 +85,21 @@ class Stragglers(Settings, ABC):
     def input_notes(self) -> tuple[str, ...]:
         """Return messages about the parts of an input file that are ignored."""
         return ()
+
+    def survey(self, workers: int) -> Survey:
+        """Return the steps from which a plan draws its stragglers."""
+        at = self.slowness(workers)
+        severities = np.array([max(max(one) - 1, 1 - min(one)) for one in map(at, range(1, _SURVEYED_STEPS + 1))])
+        mean = float(severities.mean())
+        return Survey(at, severities, mean, 2 * float(severities.std()) / math.sqrt(_SURVEYED_STEPS) / (mean or 1.0))
+
+
+class _DrawnStragglers(Stragglers):
+    name: str = "drawn"
+    at: Callable[[int], tuple[float, ...]]
+
+    def slowness(self, workers: int) -> SlownessFn:
+        return self.at
 
 
 stragglers: Registry[type[Stragglers]] = Registry("straggler model")
@@ -108,6 +160,12 @@ class Occasional(Stragglers):
 
         return at
 
+    def survey(self, workers: int) -> Survey:
+        least = _SURVEYED_STRAGGLERS / (_SURVEYED_STEPS * workers) if self.probability else 0.0
+        frequent = self.model_copy(update={"probability": max(self.probability, least)})
+        mean = (self.factor - 1) * (1 - math.prod([1 - self.probability] * workers))
+        return Stragglers.survey(frequent, workers)._replace(mean=mean, error=0.0)
+
 
 @stragglers.register("trace")
 class StragglerTrace(Stragglers):
@@ -130,6 +188,24 @@ class StragglerTrace(Stragglers):
         return _read_table(Path(self.path), self.decimal).notes
 
     def slowness(self, workers: int) -> SlownessFn:
+        recorded = self._read_steps(workers)
+        period = max(recorded)
+
+        def at(step: int) -> tuple[float, ...]:
+            in_step = recorded.get((step - 1) % period + 1 if self.repeat else step, {})
+            return tuple(in_step.get(worker, 1.0) for worker in range(workers))
+
+        return at
+
+    def survey(self, workers: int) -> Survey:
+        recorded = self._read_steps(workers)
+        severities = np.zeros(min(max(recorded), _MAX_SURVEYED_TRACE))
+        for step in filter(len(severities).__ge__, recorded):
+            severities[step - 1] = max(abs(factor - 1) for factor in recorded[step].values())
+        return Survey(self.slowness(workers), severities, float(severities.mean()))
+
+    def _read_steps(self, workers: int) -> dict[int, dict[int, float]]:
+        """Return the recorded factors by step and worker."""
         recorded: dict[int, dict[int, float]] = {}
         sheet = _read_table(Path(self.path), self.decimal)
         steps = _parse_column(sheet, 0, lambda cell: _parse_integer(cell, 1))
@@ -149,13 +225,7 @@ class StragglerTrace(Stragglers):
             in_step[worker] = factor
         if not recorded:
             raise InputError(f"got {self.path} without data rows; {_EXPECTED}")
-        period = max(recorded)
-
-        def at(step: int) -> tuple[float, ...]:
-            in_step = recorded.get((step - 1) % period + 1 if self.repeat else step, {})
-            return tuple(in_step.get(worker, 1.0) for worker in range(workers))
-
-        return at
+        return recorded
 
 
 _COLUMNS = ("step", "worker", "slowness")
