@@ -29,7 +29,7 @@ _TIME_MARKERS = (typing.get_args(Seconds)[1],)
 _TIME_TOLERANCE = 5e-4
 #: A window size in bytes that never limits throughput.
 UNLIMITED_WINDOW = 2**60
-#: The most sites that a description of links lists.
+#: The most sites or single links that a description of links lists.
 _MAX_SITES = 6
 #: Plausibility limits: minimum rate in bit/s and maximum latency in seconds (a geostationary link takes 0.25 s).
 _MIN_RATE, _MAX_LATENCY = 1e3, 1.0
@@ -84,9 +84,7 @@ def describe_links(network: Topology, workers: int, keys: Sequence[str], rate: f
     if keys == ["speed"]:
         return f"topology {network.topology}"
     if rate is None:
-        overrides = network.bandwidth_overrides if keys == ["bandwidth"] else ()
-        matrices = [key for key in overrides if isinstance(getattr(network, key, None), tuple)]
-        return _format_settings({key: getattr(network, key) for key in matrices or keys})
+        return _format_settings({key: getattr(network, key) for key in list_matrices(network, keys[0]) or keys})
     count = len(network.clusters(network.hosts_needed(workers)))
     texts = []
     for key in keys:
@@ -96,6 +94,18 @@ def describe_links(network: Topology, workers: int, keys: Sequence[str], rate: f
             plural = "s" * (len(sites) > 1)
             texts.append(f"site{plural} {join_first(sites, _MAX_SITES)} ({format_rate(rate)} in network.{key})")
     return " and ".join(texts)
+
+
+def list_matrices(network: Topology, key: str) -> list[str]:
+    """Return the settings that replace the setting ``key`` with a rate for each site, or for each pair of sites."""
+    overrides = network.bandwidth_overrides if key == "bandwidth" else ()
+    return [other for other in overrides if isinstance(getattr(network, other, None), tuple)]
+
+
+def describe_named_links(network: Topology, names: Sequence[str], capacity: float, source: str) -> str:
+    """Name single links, given the bit/s that they offer to payloads and the setting or topology that they are from."""
+    rate = float(f"{capacity / network.efficiency / (network.speed or 1.0):.6g}")
+    return f"{join_first(names, _MAX_SITES)} ({format_rate(rate)} in {source})"
 
 
 def find_missing_units(network: Topology) -> list[str]:

@@ -18,6 +18,8 @@ _LATENCIES_TOLERANCE = 0.2
 _RARE_TRANSFERS = 2 / 3
 #: Beside another limit, a latency with a smaller share of the step gets no sentence.
 _MIN_STATED_SHARE = 0.05
+#: Other limits are not named if lifting them too saves less than this share of the step.
+_MIN_JOINT_SHARE = 0.05
 #: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
 _NAME_TAIL = re.compile(r"(?<=\.)\d+([.:].*)?$|:.*$")
 #: The part of a stack's name in the ledger that counts the shards without a matrix.
@@ -98,6 +100,8 @@ class Bottleneck:
             With overlap, the shares may sum to more than 1.
         latency: set if latency is the limit or takes a large share besides.
         has_buffers: whether the limit is the window, but NCCL's buffer would keep most of its share.
+        own_share: what lifting only the named links, window or buffer saves. None if the limit is another.
+        partners: the limits that are almost as tight, and must be lifted too for the whole of ``shares``.
     """
 
     limit: Limit
@@ -109,6 +113,8 @@ class Bottleneck:
     shares: Mapping[Limit, float] = field(default_factory=dict)
     latency: Latency | None = None
     has_buffers: bool = False
+    own_share: float | None = None
+    partners: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -128,14 +134,17 @@ class Bottleneck:
             where: words that follow "Bottleneck", such as ``at 1Gbit/s``.
         """
         head = f"Bottleneck {where}".rstrip()
-        sentences = [f"{head}: {self.cause}, {self.shares[self.limit]:.0%} of the step."]
+        share = self.shares[self.limit]
+        own = share if self.own_share is None else self.own_share
+        joint = f", and {share:.0%} together with {' and '.join(self.partners)}" * (share - own >= _MIN_JOINT_SHARE)
+        sentences = [f"{head}: {self.cause}, {own:.0%} of the step{joint}."]
         if self.has_buffers:
             sentences.append(f"The next limit is {self._name('buffer')}.")
         if self.latency is not None and (self.limit == "latency" or self.shares["latency"] >= _MIN_STATED_SHARE):
-            share = f"L{self._name('latency')[1:]} takes {self.shares['latency']:.0%}: "
-            sentences.append(f"{share * (self.limit != 'latency')}{self.latency.describe_transfers()}.")
+            start = f"L{self._name('latency')[1:]} takes {self.shares['latency']:.0%}: "
+            sentences.append(f"{start * (self.limit != 'latency')}{self.latency.describe_transfers()}.")
         # A step is compute-bound only with very little exposed communication, so compute can exceed the limit.
-        if self.shares.get("compute", 0.0) > self.shares[self.limit]:
+        if self.shares.get("compute", 0.0) > share:
             sentences.append(f"Compute takes {self.shares['compute']:.0%}.")
         return " ".join(sentences)
 
@@ -157,6 +166,7 @@ class Bottleneck:
             "bytes_per_step": self.size,
             "traffic": tensors,
             "shares": dict(self.shares),
+            "own_share": self.shares[self.limit] if self.own_share is None else self.own_share,
             "latency": latency,
             "text": self.describe(),
         }
