@@ -219,6 +219,15 @@ def format_time(seconds: float) -> str:
     return f"{seconds / 1e-9:.4g}ns"
 
 
+def format_error(fraction: float) -> str:
+    """Format a relative uncertainty, which is never shown as zero.
+
+    >>> format_error(0.0), format_error(0.0123), format_error(0.25)
+    ('0.1%', '1.2%', '25%')
+    """
+    return f"{100 * max(fraction, 0.001):.{int(fraction < 0.0995)}f}%"
+
+
 def format_days(days: float) -> str:
     """Format a training time in days, hours or minutes.
 

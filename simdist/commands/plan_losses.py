@@ -39,7 +39,8 @@ def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: flo
             print(f"  {format_count(tokens)} {run.recorded.counted[1]} would take {format_days(days)}.")
         for sentence in run.summary["imported_losses"].get("reading", ()):
             print(f"  {sentence}")
-        own = (*run.summary["notes"], *describe_estimate(run.summary["estimated_from_steps"]))
+        estimate = describe_estimate(run.summary["estimated_from_steps"], run.summary["estimated_error"])
+        own = (*run.summary["notes"], *estimate)
         notes += [*(f"{title}: {note}" if len(runs) > 1 else note for note in own), *plan_notes]
     print(f"\n{format_plan_header([run.recorded for run in runs.values()], with_steps=False)}")
     for note in dict.fromkeys(notes):

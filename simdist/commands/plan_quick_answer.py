@@ -76,6 +76,7 @@ class _Row(NamedTuple):
     label: str
     scenario: _RowSettings
     step_seconds: float
+    step_error: float
     split: Mapping[str, float]
     busy: Mapping[str, float]
     global_batch: int
@@ -99,7 +100,7 @@ def _print_ranking(earlier: dict[str, Any], link: str | None) -> bool:
         except InputError:  # the full ranking reports it
             return False
         split = {name: fmean(replayed.columns[name]) for name in STEP_TIME_COLUMNS}
-        rows.append(_Row(label, conditions, replayed.step_seconds, split, busy, batch))
+        rows.append(_Row(label, conditions, replayed.step_seconds, replayed.step_error, split, busy, batch))
     rows.sort(key=lambda row: -row.throughput)
     closing = f"These rows keep the layouts that were chosen for {earlier['link']}. The full ranking follows."
     print_notice("\n".join([*_describe_rows(rows, f" at {link}"), closing]))

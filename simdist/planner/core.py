@@ -27,6 +27,7 @@ from simdist.planner.dry_runs import build_planned_job as build_planned_job
 from simdist.planner.dry_runs import is_built_in_decoder
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
+from simdist.planner.sample_notes import list_sample_notes
 from simdist.planner.step_range import estimate_step_range
 from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.planner.tensor_parallel import list_tensor_parallel_notes
@@ -155,6 +156,11 @@ class RunEstimate:
     def step_seconds(self) -> float:
         """The mean simulated duration of a step, in seconds."""
         return self._columns["simulated_seconds"][-1] / self.steps
+
+    @cached_property
+    def step_error(self) -> float:
+        """By how many seconds ``step_seconds`` is uncertain, if it is the mean of a sample. :func:`plan` sets it."""
+        return 0.0
 
     @cached_property
     def _columns(self) -> Mapping[str, Sequence[float]]:
@@ -295,6 +301,7 @@ class RunEstimate:
             "samples_per_worker": self.samples,
             "global_batch": self.global_batch,
             "step_seconds": self.step_seconds,
+            "step_seconds_error": self.step_error,
             "step_seconds_range": list(self.step_range),
             "step_seconds_with": {f"wire.grads={self.otherwise[0]}": self.otherwise[1]} if self.otherwise else {},
             **self.bucket_summary,
@@ -357,12 +364,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     if task.tensor_split:  # the task has only one tensor-parallel worker's part of the model
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
     notes = (*job.notes, *list_assumption_notes(scenario), *notes)
-    if recorded.is_cycle and (scenario.compute.stragglers is not None or replayed.network.varies):
-        notes = (*notes, "with stragglers or varying links, these are the times of the first steps; set steps for more")
-    elif not replayed.is_settled:
-        error = replayed.error_seconds / replayed.seconds
-        note = f"the periods never take equal times, so the step is the mean of a sample, uncertain by {error:.0%}"
-        notes = (*notes, f"{note}; set steps for the time of a given run")
+    notes = (*notes, *list_sample_notes(scenario, replayed, recorded.is_cycle))
     if scenario.mesh.experts > 1:
         note = "mesh.experts: routing is assumed to be balanced, and the all-to-alls do not overlap with computation"
         notes = (*notes, note)
@@ -389,6 +391,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     return replace_lazily(
         estimate,
         _columns=replayed.columns,
+        step_error=replayed.step_error,
         recorded_steps=recorded,
         _replayed=replayed,
         _all_ops=ops,

@@ -3,6 +3,7 @@
 The range extends the planned step by one fraction of its compute time and another of its communication time. The first
 depends on what the user has specified (:mod:`simdist.timing.compute.uncertainty`). The second is the 90th percentile of
 the errors on measured steps, which ``python -m analysis.fidelity.published_runs`` fits and tests on held-out sources.
+The sampling error of a mean step widens both ends.
 
 The range assumes that the network's bandwidth and latency are right for the user's hardware.
 """
@@ -35,6 +36,10 @@ class TimedEstimate(Protocol):
     @property
     def step_seconds(self) -> float:
         """The mean duration of a step, in seconds."""
+
+    @property
+    def step_error(self) -> float:
+        """The sampling error of ``step_seconds``."""
 
     @property
     def split(self) -> Mapping[str, float]:
@@ -81,7 +86,7 @@ def estimate_step_range(estimate: TimedEstimate) -> tuple[float, float]:
     split = estimate.split
     communication = split["exposed_comm_seconds"] + split["hidden_comm_seconds"]
     parts = estimate.step_seconds, split["compute_seconds"], communication
-    return LOW.apply(*parts), HIGH.apply(*parts)
+    return max(0.0, LOW.apply(*parts) - estimate.step_error), HIGH.apply(*parts) + estimate.step_error
 
 
 def could_tie(leader: TimedEstimate, other: TimedEstimate) -> bool:
@@ -127,7 +132,7 @@ def _bound_step(estimate: TimedEstimate, factor: float) -> tuple[float, float]:
     longest = shortest + HIGH.communication * communication
     if spans_servers(estimate.scenario):
         longest = max(longest, WIDE_TENSOR_FACTOR * step)
-    return shortest, longest
+    return max(0.0, shortest - estimate.step_error), longest + estimate.step_error
 
 
 def _count_method_seconds(estimate: TimedEstimate) -> float:

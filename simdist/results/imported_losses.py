@@ -7,6 +7,7 @@ from typing import Any
 
 from simdist.results.compare.labels import join_words
 from simdist.results.io.run_reader import Run
+from simdist.units import format_error
 
 
 def describe_origin(runs: Sequence[Run]) -> str:
@@ -24,9 +25,12 @@ def describe_files(summaries: Sequence[Mapping[str, Any]]) -> str:
     return "".join(letter if letter.isprintable() else " " for letter in text)
 
 
-def describe_estimate(steps: int | None) -> list[str]:
-    """Return a note if a run's times are not exact, given its ``estimated_from_steps``."""
-    return [f"the steps do not repeat exactly, so the run is estimated from a sample of {steps:,}"] if steps else []
+def describe_estimate(steps: int | None, error: float | None = None) -> list[str]:
+    """Return a note if a run's times are not exact, given its ``estimated_from_steps`` and ``estimated_error``."""
+    size = f" of {steps:,}" if steps else ""
+    uncertainty = "" if error is None else f", and uncertain by {format_error(error)}"
+    note = f"the steps do not repeat exactly, so the run is estimated from a sample{size}{uncertainty}"
+    return [note] if size or uncertainty else []
 
 
 def describe_ending(summary: Mapping[str, Any]) -> str:

@@ -6,12 +6,15 @@ from dataclasses import replace
 
 from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.network.network import Network
-from simdist.scenario.method_profiles import apply_profile
-from simdist.scenario.timing_config import HasTimingConfig
+from simdist.network.relaxed_network import PrebuiltTopology
+from simdist.network.topology import Topology
+from simdist.scenario.method_profiles import ProfiledConditions, apply_profile, find_work
+from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.timing.compute.codec_profiles import load_codec_times
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
+from simdist.timing.compute.stragglers import Stragglers
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.repeating_simulator import RepeatingSimulator
@@ -50,6 +53,18 @@ def build_step_simulator(
         compute or build_compute(timed),
         timed.overlap,
         shared=shared,
+    )
+
+
+def replace_conditions(
+    timed: HasTimingConfig, network: Network | Topology, stragglers: Stragglers | None
+) -> Conditions:
+    """Return timing settings with another network and other stragglers, neither of which is validated."""
+    if isinstance(network, Network):
+        network = PrebuiltTopology.model_construct(built=network, collectives=timed.network.collectives)
+    compute = timed.compute.model_copy(update={"stragglers": stragglers})
+    return ProfiledConditions.model_construct(
+        mesh=timed.mesh, network=network, compute=compute, overlap=timed.overlap, work=find_work(timed)
     )
 
 

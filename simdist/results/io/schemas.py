@@ -129,6 +129,7 @@ class Summary(FileSchema):
     repetition: StoredRepetition | None = None
     privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
+    estimated_error: Amount | None = None
     buckets: Count | None = None
     other_buckets: list[Count] | None = None
     parameters: Count = 0

@@ -4,14 +4,16 @@ A constraint's share of the step is the time that lifting it saves. Comparing li
 link does not delay the step if its transfers overlap with compute. Only links that carry bytes are tried, the slowest
 first, and the search ends once the exposed communication is accounted for.
 
-Link rates and the TCP window hide each other if they are close, so the tighter of two gets their joint saving.
+Link rates and the TCP window hide each other if they are close, so the tighter of two gets their joint saving. The
+result also has what lifting the named limit alone saves.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice
 from typing import Any, ClassVar, NamedTuple
@@ -27,18 +29,21 @@ from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
 from simdist.network.topology import Topology
 from simdist.results.io.repetition import get_repetition
+from simdist.results.io.schemas import Column
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
-from simdist.runs.replay.recording import RecordedSteps, Replay
+from simdist.runs.replay.recording import WORK_BUDGET, RecordedSteps, Replay, Sample
+from simdist.runs.timing_builders import replace_conditions
 from simdist.scenario.link_rates import (
     UNLIMITED_WINDOW,
     describe_latency,
     describe_links,
+    describe_named_links,
     list_latency_keys,
+    list_matrices,
     list_rate_keys,
 )
-from simdist.scenario.method_profiles import ProfiledConditions, find_work
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.link_traffic import LinkTraffic
@@ -53,9 +58,11 @@ MIN_LATENCY_OF_STEP = 0.01
 _MAX_UNEXPLAINED = 0.15
 #: The first steps stand for all if their mean compute time, exposed time and bytes differ by at most this fraction.
 _SAMPLE_TOLERANCE = 0.02
+#: The budget of one replay, of which a search needs about eight.
+_REPLAY_BUDGET = WORK_BUDGET / 8
 #: The fraction of a step below which a saving counts as none.
 _MIN_SAVING = 1e-3
-#: How many of the lowest rates of directions and sites are lifted in turn.
+#: How many of the lowest rates of directions, sites or single links are lifted in turn.
 _MAX_RATES = 4
 #: The savings that are not those of a link rate, in the order in which they win a tie.
 _OTHER_LIMITS: tuple[Limit, ...] = ("window", "buffer", "latency", "waiting")
@@ -89,6 +96,7 @@ class BottleneckFinder:
             steady = {"first": 2, "last": summary["steps"] - 1}  # a launch that stored none, without setup and teardown
         self.weigh = SteadySteps(**steady).weigh if steady else get_repetition(summary).count_occurrences
         self.largest_parameters = largest_parameters or {}
+        self.is_cycle = recording.is_cycle
         self._recording = recording
         self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed", "diverged")
         self._last_step = last_step or (summary.get("steps") if self._is_cut_off else None)
@@ -135,36 +143,32 @@ class BottleneckFinder:
         return search.run()
 
     def list_step_ends(
-        self, conditions: HasTimingConfig, topology: Topology, steps: int, routes: Hashable, rates: Hashable
+        self, conditions: HasTimingConfig, steps: int, sample: Sample | None, routes: Hashable, rates: Hashable
     ) -> list[float]:
         """Return the time at which each of the first ``steps`` steps ends on another network.
 
         Args:
-            routes, rates: identify how its routes differ from those of ``conditions`` (None: not), and its link rates.
+            routes, rates: identify how its routes differ from those of the search (None: not), and its link rates.
         """
-        key = repr(conditions.compute), steps, routes, rates
+        key = repr(conditions.compute), steps, sample, routes, rates
         if key not in self._ends:
             shared = self.shared.setdefault(routes, SharedResults(self.shared[None].graphs))
-            changed = ProfiledConditions.model_construct(
-                mesh=conditions.mesh,
-                network=topology,
-                compute=conditions.compute,
-                overlap=conditions.overlap,
-                work=find_work(conditions),
-            )
-            self._ends[key] = self._replay(changed, shared, steps).columns["simulated_seconds"][:steps]
+            replayed = self._replay(conditions, shared, steps, sample=sample, budget=_REPLAY_BUDGET)
+            self._ends[key] = replayed.columns["simulated_seconds"][:steps]
         return self._ends[key]
 
-    def _replay(self, conditions: HasTimingConfig, shared: SharedResults, last_step: int | None) -> Replay:
+    def _replay(self, conditions: HasTimingConfig, shared: SharedResults, last_step: int | None, **more: Any) -> Replay:
         options = {"shared": shared, "last_step": last_step, "is_cut_off": self._is_cut_off}
-        return replay(self._recording, conditions, shortcuts=True, **options)
+        return replay(self._recording, conditions, shortcuts=True, **options, **more)
 
 
-class _Links(NamedTuple):
-    """Links with the bytes that they carry, by (tensor, purpose, axis)."""
+class _NamedLinks(NamedTuple):
+    """Some links of a setting, with :attr:`Bottleneck.link`, ``rate`` and ``link_text``."""
 
     indices: frozenset[int]
-    sizes: Counter[tuple[str, str, str]]
+    key: str
+    rate: float | None
+    text: str
 
 
 class _Search:
@@ -178,13 +182,20 @@ class _Search:
         self._network = replayed.network
         self._all_links = frozenset(range(len(self._network.links)))
         self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
-        self._links: dict[tuple[str, float | None], _Links] = {}
+        self._indices: dict[str, frozenset[int]] = {}
+        self._sizes: dict[frozenset[int], Counter[tuple[str, str, str]]] = {}
         self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
         self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])
         step = self._weights @ self._seconds
         compute = self._weights @ replayed.columns["compute_seconds"]
         self._exposed = max(0.0, float(1 - compute / step)) if step else 0.0
-        self._sample_steps = self._count_sample_steps(replayed, ledger) if step else 0
+        affordable = min(1.0, _REPLAY_BUDGET / (replayed.work or 1.0))
+        drawn = replayed.sample
+        self._sample = drawn and drawn._replace(draws=max(1, int(affordable * drawn.draws)))
+        self._is_resampled = self._sample != drawn
+        self._sample_steps, self._is_typical = self._choose_sample(replayed, ledger, affordable) if step else (0, True)
+        #: By limit, the others without which it saves more.
+        self._partners: dict[str, list[str]] = defaultdict(list)
         self._savings: dict[str, float] = {}
         self._has_buffers = False
 
@@ -207,14 +218,25 @@ class _Search:
         link = tightest if limit == "bandwidth" else next(self._iter_used_keys(), None)
         if link is None:
             return Bottleneck(limit, None, 0.0, (), shares=shares, latency=latency)
-        sizes = self._get_links(link).sizes
+        named = self._find_limiting_links(link, limit == "bandwidth")
+        sizes = self._count_bytes(named.indices)
         steps = int(self._weights.sum())
         traffic = list_largest_traffic(sizes, steps, self._finder.largest_parameters)
-        keys, rate = self._find_limiting_rate(link, limit == "bandwidth")
-        text = describe_links(self._topology, self._conditions.workers, keys, rate)
-        text += " with network.outages" * bool(self._topology.outages)
+        text = named.text + " with network.outages" * (bool(self._topology.outages) and not self._finder.is_cycle)
         has_buffers = self._has_buffers and limit == "window"
-        return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency, has_buffers)
+        size = sizes.total() / steps
+        found = Bottleneck(limit, named.key, size, traffic, named.rate, text, shares, latency, has_buffers)
+        if limit not in ("bandwidth", "window", "buffer"):
+            return found
+        key = link if limit == "bandwidth" else "window"
+        own = self._save(named.indices) if limit == "bandwidth" else self._lift(key)
+        partners = [self._name_limit(other) for other in self._partners[key]]
+        if self._lift(key) - own > _MIN_SAVING:
+            partners.insert(0, f"the other links of {self._name_links(link).text}")
+        return replace(found, own_share=round(own, 4), partners=tuple(partners))
+
+    def _name_limit(self, key: str) -> str:
+        return "the limit on bytes in flight" if key == "window" else f"the links of {self._name_links(key).text}"
 
     def _lift_constraints(self) -> None:
         savings = self._savings
@@ -251,7 +273,9 @@ class _Search:
         own = self._savings[key] = self._lift(key) if added > _MIN_SAVING else 0.0
         if added - own > _MIN_SAVING:
             partner = max(lifted, key=lambda other: self._lift(other, key) - self._lift(other))
-            self._savings[key if own > self._lift(partner) + _MIN_SAVING else partner] += added - own
+            tighter, other = (key, partner) if own > self._lift(partner) + _MIN_SAVING else (partner, key)
+            self._savings[tighter] += added - own
+            self._partners[tighter].append(other)
         lifted.append(key)
 
     def _separate_buffers(self) -> None:
@@ -273,7 +297,7 @@ class _Search:
 
     def _lift(self, *keys: str) -> float:
         """Return the saving without the limits of some link rates and of the ``window``."""
-        links = frozenset[int]().union(*(self._get_links(key).indices for key in keys if key != "window"))
+        links = frozenset[int]().union(*(self._get_links(key) for key in keys if key != "window"))
         return self._save(links, "window" not in keys) if keys else 0.0
 
     def _lift_latency(self) -> float:
@@ -289,18 +313,32 @@ class _Search:
 
     def _measure(self, network: Network, routes: Hashable) -> float:
         network.route_results = self._finder.networks.setdefault(routes, network).route_results
-        topology = PrebuiltTopology.model_construct(built=network, collectives=self._topology.collectives)
-        return self._measure_topology(topology, routes, network.capacities.tobytes())
+        return self._measure_topology(network, routes, network.capacities.tobytes())
 
-    def _measure_topology(self, topology: Topology, routes: Hashable, rates: Hashable) -> float:
-        steps = self._sample_steps
-        weights = self._weights[:steps]
-        ends = self._finder.list_step_ends(self._conditions, topology, steps, routes, rates)
+    def _measure_topology(self, network: Network | Topology, routes: Hashable, rates: Hashable) -> float:
+        before = self._seconds[: self._sample_steps]
+        if self._is_resampled:  # only the same draws show a saving
+            before = self._time_steps(self._network, None, self._network.capacities.tobytes())
+        weights = self._weights[: self._sample_steps]
+        saved = np.average(before - self._time_steps(network, routes, rates), weights=weights)
+        # Stragglers that the first steps lack lengthen the mean step, but not its transfers.
+        step = (
+            np.average(before, weights=weights) if self._is_typical else np.average(self._seconds, None, self._weights)
+        )
         # Faster transfers can make a step slower, for example by contention. That time is no other limit's share.
-        return max(0.0, float(1 - weights @ np.diff(ends, prepend=0.0) / (weights @ self._seconds[:steps])))
+        return float(np.clip(saved / step, 0.0, 1.0))
 
-    def _count_sample_steps(self, replayed: Replay, ledger: Ledger) -> int:
-        """Return the least number of first steps that have the means of the whole run, and so can stand for it."""
+    def _time_steps(self, network: Network | Topology, routes: Hashable, rates: Hashable) -> Column:
+        changed = replace_conditions(self._conditions, network, self._conditions.compute.stragglers)
+        return np.diff(
+            self._finder.list_step_ends(changed, self._sample_steps, self._sample, routes, rates), prepend=0.0
+        )
+
+    def _choose_sample(self, replayed: Replay, ledger: Ledger, affordable: float) -> tuple[int, bool]:
+        """Return the least number of first steps that have the means of the whole run, and whether they do.
+
+        With stragglers, that can take the whole run, so those that come closest within the ``affordable`` part do.
+        """
         compute = np.array(replayed.columns["compute_seconds"])
         sent = ledger.sum_bytes_by_step()
         sizes = [sent[step] for step in range(1, len(compute) + 1)]
@@ -308,42 +346,74 @@ class _Search:
         counts = np.cumsum(self._weights)
         means = np.cumsum(values * self._weights, axis=1) / np.maximum(counts, 1)
         whole = means[:, -1:]
-        return 1 + int(np.argmax((abs(means - whole) <= _SAMPLE_TOLERANCE * abs(whole)).all(axis=0) & (counts > 0)))
+        is_close = (abs(means - whole) <= _SAMPLE_TOLERANCE * abs(whole)) & (counts > 0)
+        steps = 1 + int(np.argmax(is_close.all(axis=0)))
+        if self._conditions.compute.stragglers is None or self._network.varies or self._finder.is_cycle:
+            return steps, True
+        most = max(int(affordable * len(compute)), 1 + int(np.argmax(is_close[-1])))
+        deviations = np.where(is_close[-1], abs(means - whole)[:2].sum(axis=0), np.inf)
+        return (steps, True) if steps <= most else (1 + int(np.argmin(deviations[:most])), False)
 
     def _iter_used_keys(self) -> Iterator[str]:
         """Yield the rate settings of the links that carry bytes, slowest first. ``speed`` stands for other links."""
-        return (key for key in (*list_rate_keys(self._topology), "speed") if self._get_links(key).sizes)
+        return (key for key in (*list_rate_keys(self._topology), "speed") if self._count_bytes(self._get_links(key)))
 
-    def _get_links(self, key: str, rate: float | None = None) -> _Links:
-        if (key, rate) not in self._links:
-            if key == "speed":
-                known = (self._get_links(other).indices for other in list_rate_keys(self._topology))
-                indices = self._all_links.difference(*known)
-            else:
-                indices = find_links(self._topology, self._network, key, rate)
+    def _get_links(self, key: str) -> frozenset[int]:
+        if key == "speed":
+            return self._all_links.difference(*map(self._get_links, list_rate_keys(self._topology)))
+        if key not in self._indices:
+            self._indices[key] = find_links(self._topology, self._network, key)
+        return self._indices[key]
+
+    def _count_bytes(self, links: frozenset[int]) -> Counter[tuple[str, str, str]]:
+        """Return the bytes that cross any of the links, by (tensor, purpose, axis)."""
+        if links not in self._sizes:
             mesh = self._conditions.mesh.shape
-            traffic = LinkTraffic(self._topology, self._network, mesh.sizes, indices, self._finder.shared[None])
+            traffic = LinkTraffic(self._topology, self._network, mesh.sizes, links, self._finder.shared[None])
             sizes = Counter[tuple[str, str, str]]()
             for entry, count in self._entries:
                 sizes[entry.tensor, entry.purpose, entry.axis] += count * traffic.count(entry)
-            self._links[key, rate] = _Links(indices, +sizes)
-        return self._links[key, rate]
+            self._sizes[links] = +sizes
+        return self._sizes[links]
 
-    def _find_limiting_rate(self, key: str, is_limit: bool) -> tuple[list[str], float | None]:
-        """Among the directions and sites in use, return the settings and rate that cost most, or else the lowest."""
-        by_rate = list_main_rates(self._topology, self._conditions.workers, key)
-        if list(by_rate.values()) == [[key]] and isinstance(getattr(self._topology, key), float):
-            return [key], None
-        used = [rate for rate in by_rate if self._get_links(key, rate).sizes][:_MAX_RATES]
-        best = min(used, default=None)
+    def _name_links(self, key: str) -> _NamedLinks:
+        """Return all links of a setting."""
+        text = describe_links(self._topology, self._conditions.workers, [key], None)
+        return _NamedLinks(self._get_links(key), key, None, text)
+
+    def _iter_links_by_rate(self, key: str) -> Iterator[_NamedLinks]:
+        """Yield the parts of a setting's links that differ in their rates, the slowest first."""
+        workers = self._conditions.workers
+        by_rate = list_main_rates(self._topology, workers, key)
+        if by_rate and not (list(by_rate.values()) == [[key]] and isinstance(getattr(self._topology, key), float)):
+            for rate, keys in by_rate.items():
+                links = find_links(self._topology, self._network, key, rate)
+                yield _NamedLinks(links, keys[0], rate, describe_links(self._topology, workers, keys, rate))
+            return
+        whole = self._name_links(key)
+        indices = np.array(sorted(whole.indices))
+        capacities = self._network.nominal.capacities[indices]
+        # No setting names the single links of a file or a matrix.
+        if np.ptp(capacities) and (key == "speed" or list_matrices(self._topology, key)):
+            for capacity in np.unique(capacities).tolist():
+                own = indices[capacities == capacity].tolist()
+                text = describe_named_links(self._topology, [self._network.links[i] for i in own], capacity, whole.text)
+                yield _NamedLinks(frozenset(own), key, None, text)
+
+    def _find_limiting_links(self, key: str, is_limit: bool) -> _NamedLinks:
+        """Among the directions, sites or single links in use, return those that cost most, or else the slowest."""
+        used = list(
+            islice((one for one in self._iter_links_by_rate(key) if self._count_bytes(one.indices)), _MAX_RATES)
+        )
+        best = used[0] if used else self._name_links(key)
         most = _MIN_SAVING
-        for rate in used if is_limit and len(used) > 1 else ():
-            if (saving := self._save(self._get_links(key, rate).indices)) > most:
-                best = rate
+        for links in used if is_limit and len(used) > 1 else ():
+            if (saving := self._save(links.indices)) > most:
+                best = links
                 most = saving
             if most >= self._savings[key] / 2:
                 break
-        return ([key], None) if best is None else (by_rate[best], best)
+        return best
 
     def _explain_latency(self) -> Latency:
         """Return the setting whose removal saves at least half of the latency, and the transfers that it delays."""
@@ -376,7 +446,8 @@ class _Search:
         # A power of ten lets networks that differ only in their rates share the replay.
         unit = _CHAIN_LATENCY_FACTOR * 10.0 ** math.ceil(math.log10(self._duration))
         topology = build_chain_topology(self._network, self._topology.collectives, is_delayed, unit)
-        ends = self._finder.list_step_ends(self._conditions, topology, self._sample_steps, ("chain", key, unit), None)
+        chained = replace_conditions(self._conditions, topology, None)
+        ends = self._finder.list_step_ends(chained, self._sample_steps, None, ("chain", key, unit), None)
         counts = np.diff(np.round(np.array(ends) / unit), prepend=0.0)
         weights = self._weights[: self._sample_steps]
         nouns = {"message" if entry.op == "send" else "collective" for entry in waiting}

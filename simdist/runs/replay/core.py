@@ -26,6 +26,7 @@ from simdist.results.io.operation_log import ProgramFile, Recording, StepCycle
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.lower_bound import check_lower_bound
+from simdist.runs.replay.mean_period import time_cycle
 from simdist.runs.replay.recording import RecordedSteps, Replay, ReplayOptions
 from simdist.runs.timing_builders import describe_routing
 from simdist.scenario.timing_config import HasTimingConfig
@@ -65,7 +66,7 @@ def replay(recording: RecordedSteps, conditions: HasTimingConfig, **options: Any
     """Simulate recorded steps under the given network, compute and overlap settings.
 
     Without shortcuts, the times are bitwise those of a trained run with these settings. A cycle gets the times of
-    its steady state.
+    its mean period.
 
     Args:
         options: the fields of :class:`ReplayOptions`.
@@ -77,6 +78,8 @@ def replay(recording: RecordedSteps, conditions: HasTimingConfig, **options: Any
     """
     chosen = ReplayOptions(**options)
     assert chosen.trace is None or not chosen.shortcuts
-    replayed = recording.simulate(conditions, chosen)
+    replayed = (
+        time_cycle(recording, conditions, chosen) if recording.is_cycle else recording.simulate(conditions, chosen)
+    )
     check_lower_bound(recording, replayed, conditions)
     return replayed

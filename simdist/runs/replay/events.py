@@ -34,9 +34,8 @@ from simdist.results.io.repetition import Repetition
 from simdist.results.io.schemas import Column
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.replay.event_accounting import ReplayAccounting, build_ledger, is_transfer
-from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, Replay, ReplayOptions, StepTimeline
+from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, ReplayOptions, StepTimeline
 from simdist.runs.replay.repeated_waves import sum_useful_seconds
-from simdist.runs.replay.steady_state import find_steady_state
 from simdist.runs.timing_builders import build_collectives, build_compute, build_timeline
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
@@ -55,6 +54,8 @@ _Channel = tuple[int | None, int, str | None]
 
 class EventSteps(RecordedSteps):
     """Each worker's own operations."""
+
+    lets_workers_drift = True
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
@@ -187,32 +188,28 @@ class EventSteps(RecordedSteps):
             by_stage.append(sum_useful_seconds(program, model, mesh.group("stage_workers", first)))
         return math.fsum(by_stage) / len(by_stage)
 
-    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> Replay:
-        if self._log.in_flight is None:
-            return self._simulate_once(conditions, options)
-        steps = self.count_steps()
-        sends = self._count_messages(range(1, steps + 1), receive_weight=0) if self._log.in_flight else {}
-        # The periods for which a message is in flight. As many at the end of a replay differ, because they drain.
-        depth = max((math.ceil(self._log.in_flight[key] / count) for key, count in sends.items() if count), default=0)
-        whole = replace(options, last_step=None, trace=None, shared=options.shared or SharedResults())
-        if options.trace is not None:
-            self._unroll(1)._simulate_once(conditions, options)
-        least = 1 if conditions.mesh.stages == 1 else 2  # stages never end together
-        if depth:  # the slack of several workers adds up, so that bursts of messages can lie far apart
-            least = 4 * max(depth * min(depth, 4), math.ceil(conditions.mesh.stages / steps))
-        return find_steady_state(
-            lambda periods: self._unroll(periods + max(depth, periods > 2))._simulate_once(conditions, whole),
-            steps,
-            least,
-            has_stragglers=conditions.compute.stragglers is not None,
-        )
+    def count_least_periods(self, mesh: MeshShape) -> int:
+        if depth := self._depth:  # the slack of several workers adds up, so that bursts of messages can lie far apart
+            return 4 * max(depth * min(depth, 4), math.ceil(mesh.stages / self.count_steps()))
+        return 1 if mesh.stages == 1 else 2  # stages never end together
+
+    @cached_property
+    def _depth(self) -> int:
+        """The periods for which a message is in flight. As many at the end of a replay differ, because they drain."""
+        in_flight = self._log.in_flight or Counter()
+        sends = self._count_messages(range(1, self.count_steps() + 1), receive_weight=0) if in_flight else {}
+        return max((math.ceil(in_flight[key] / count) for key, count in sends.items() if count), default=0)
+
+    def repeat_cycle(self, conditions: HasTimingConfig, options: ReplayOptions) -> Callable[[int], ClockReplay]:
+        options = replace(options, shared=options.shared or SharedResults())
+        return lambda periods: self._unroll(periods + max(self._depth, periods > 2)).simulate(conditions, options)
 
     def _unroll(self, periods: int) -> EventSteps:
         if periods not in self._unrolled:
             self._unrolled[periods] = self.select([*range(1, self.count_steps() + 1)] * periods)
         return self._unrolled[periods]
 
-    def _simulate_once(self, conditions: HasTimingConfig, options: ReplayOptions) -> EventReplay:
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> EventReplay:
         if not options.shortcuts:
             return EventReplay(self, conditions, options, build_timeline(conditions, options.shared))
         try:
@@ -306,6 +303,7 @@ class EventReplay(ClockReplay):
         self._event_counts = accounting.event_counts
         self._rows = accounting.rows
         self.columns = {name: [row[name] for row in self._rows] for name in TIME_COLUMNS}
+        self.work = len(self._rows) * recording.estimate_work(conditions.workers) if self._rows else 0
 
     def build_ledger(self, steps: range, origin: float) -> Ledger:
         events = [one for _, one in restore_skipped(self._events, self._skips, is_transfer) if one.step - 1 in steps]

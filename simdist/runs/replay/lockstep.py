@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import groupby
 
 import numpy as np
 
@@ -17,9 +18,8 @@ from simdist.results.io.repetition import Repetition
 from simdist.results.io.schemas import Column
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.lockstep.trace_export import StepTracer
-from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, Replay, ReplayOptions, StepTimeline
+from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, ReplayOptions, StepTimeline
 from simdist.runs.replay.repeated_waves import count_waves, sum_useful_seconds
-from simdist.runs.replay.steady_state import find_steady_state
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
@@ -78,9 +78,10 @@ class LockstepSteps(RecordedSteps):
     def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
         return sum_useful_seconds(self._program, model)
 
-    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> Replay:
-        if not self.is_cycle:
-            return LockstepReplay(self._program[: options.last_step], conditions, options)
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> LockstepReplay:
+        return LockstepReplay(self._program[: options.last_step], conditions, options)
+
+    def repeat_cycle(self, conditions: HasTimingConfig, options: ReplayOptions) -> Callable[[int], ClockReplay]:
         replayed = LockstepReplay(self._program, conditions, options)
         steps = self.count_steps()
 
@@ -88,7 +89,7 @@ class LockstepSteps(RecordedSteps):
             replayed.extend([*self._program] * (periods - len(replayed.times) // steps))
             return replayed
 
-        return find_steady_state(simulate_periods, steps, has_stragglers=conditions.compute.stragglers is not None)
+        return simulate_periods
 
 
 class LockstepReplay(ClockReplay):
@@ -128,6 +129,7 @@ class LockstepReplay(ClockReplay):
         self._program += program
         self.times += map(self._clock.advance, program)
         self.columns = {name: [getattr(times, name) for times in self.times] for name in TIME_COLUMNS}
+        self.work = sum(timing.work for timing, _ in groupby(times.timing for times in self.times))
 
     def build_ledger(self, steps: range, origin: float) -> Ledger:
         ledger = Ledger(self._mesh, self.plans)

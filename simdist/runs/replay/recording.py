@@ -24,6 +24,19 @@ from simdist.timing.event.types import Op
 from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 
+#: The most that one estimate simulates, in tasks of single workers whose transfers share links: a few seconds.
+#: Time spent is no budget, because a result must not depend on the machine or on what a process has cached.
+WORK_BUDGET = 100_000
+#: Tasks fuse about so many operations.
+_OPERATIONS_PER_TASK = 2
+
+
+class Sample(NamedTuple):
+    """The size of the sample behind a mean period: the number of draws, and the periods that count in each."""
+
+    draws: int
+    periods: int
+
 
 @dataclass(frozen=True)
 class ReplayOptions:
@@ -39,6 +52,8 @@ class ReplayOptions:
         is_cut_off: whether the recording may end in the middle of a step, as that of a stopped run does.
         after: the lockstep replay that this one continues on another mesh.
         follows: whether :attr:`Replay.timelines` will be read.
+        budget: the work after which the replay of a cycle answers with its uncertainty.
+        sample: the draws of a cycle with stragglers or varying links, if not as many as its mean needs.
     """
 
     shortcuts: bool = False
@@ -49,6 +64,8 @@ class ReplayOptions:
     is_cut_off: bool = False
     after: Replay | None = None
     follows: bool = False
+    budget: float = WORK_BUDGET
+    sample: Sample | None = None
 
 
 class OpSpan(NamedTuple):
@@ -74,6 +91,13 @@ class StepTimeline:
     end: float
     collectives: Mapping[str, int]
 
+    def scale(self, factor: float) -> StepTimeline:
+        """Return the step with all its times multiplied by ``factor``."""
+        if factor == 1:
+            return self
+        spans = [OpSpan(wave, op, factor * begin, factor * end) for wave, op, begin, end in self.spans]
+        return StepTimeline(spans, factor * self.start, factor * self.end, self.collectives)
+
 
 class Replay(ABC):
     """The times of a recording on one network. Everything but ``columns`` is derived when it is first read.
@@ -83,6 +107,8 @@ class Replay(ABC):
         buckets: by simulated step, from 1, the number that ``overlap.buckets: auto`` took, if it took one.
         error_seconds: by how much the duration of a steady period is uncertain.
         is_settled: False for the mean of periods whose times never came to repeat.
+        sample: the draws behind such a mean, if stragglers or varying links are the reason.
+        work: what simulating the steps or the draws took, in the unit of ``WORK_BUDGET``.
     """
 
     columns: dict[str, list[float]]
@@ -90,6 +116,8 @@ class Replay(ABC):
     buckets: Mapping[int, int]
     error_seconds = 0.0
     is_settled = True
+    sample: Sample | None = None
+    work = 0.0
 
     @property
     def seconds(self) -> float:
@@ -101,6 +129,11 @@ class Replay(ABC):
     def step_seconds(self) -> float:
         """The mean duration of a step."""
         return self.seconds / len(self.columns["simulated_seconds"])
+
+    @property
+    def step_error(self) -> float:
+        """The uncertainty of ``step_seconds`` if that is the mean of a sample, and otherwise zero."""
+        return 0.0 if self.is_settled else self.error_seconds / len(self.columns["simulated_seconds"])
 
     @property
     @abstractmethod
@@ -156,6 +189,9 @@ class ClockReplay(Replay):
 class RecordedSteps(ABC):
     """The operations that the workers of a run issued, step by step."""
 
+    #: Whether some workers can be many steps ahead of others.
+    lets_workers_drift = False
+
     @property
     @abstractmethod
     def stored(self) -> Recording:
@@ -206,6 +242,18 @@ class RecordedSteps(ABC):
     def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
         """Return the seconds in forward and backward passes: the busiest worker's, or the mean of a pipeline's."""
 
+    def estimate_work(self, workers: int) -> float:
+        """Return the work of a step that each worker simulates on its own, in the unit of ``WORK_BUDGET``."""
+        return workers * max(1, self.count_first_operations()) / _OPERATIONS_PER_TASK
+
+    def count_least_periods(self, mesh: MeshShape) -> int:
+        """Return the fewest periods of a cycle that can show its steady state."""
+        return 1
+
     @abstractmethod
-    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> Replay:
-        """Implement :func:`simdist.runs.replay.core.replay`."""
+    def repeat_cycle(self, conditions: HasTimingConfig, options: ReplayOptions) -> Callable[[int], ClockReplay]:
+        """Return a function that simulates at least so many periods of a cycle, and more with every call."""
+
+    @abstractmethod
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> ClockReplay:
+        """Return the times of the steps, which start on an idle network and occur once."""

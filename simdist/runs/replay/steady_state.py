@@ -1,4 +1,4 @@
-"""The times of a cycle of steps that repeats without end, which is what a plan without ``steps`` reports.
+"""The search for the steady state of repeated steps, with which a few of them stand for a long run.
 
 One period on an idle network would not do: a transfer that outlasts it delays the next, and a worker that ends early
 starts the next one early. The period is therefore repeated until all workers and transfers advance by the same time.
@@ -6,132 +6,129 @@ starts the next one early. The period is therefore repeated until all workers an
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 
 from simdist.communication.ledger import Ledger
 from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
 from simdist.runs.replay.recording import ClockReplay, Replay, StepTimeline
 
 #: Relative difference up to which workers and transfers advance by the same time.
-_TOLERANCE = 2e-4
-#: The periods after which a backlog that grows evenly is taken to go on growing, and those of a random sample.
-_SETTLING_PERIODS = 8
-#: Times that never repeat are estimated from at least so many periods and steps.
-_SAMPLE_PERIODS = 16
-_SAMPLE_STEPS = 128
-#: The sample then grows until its relative uncertainty is this small, or it has so many steps of single workers.
-_SAMPLE_ERROR = 0.02
-_MAX_WORKER_STEPS = 16_384
-#: The first and last periods that are tried for the part of a sample that stands for it.
-_MAX_WINDOW_ENDS = 64
+TOLERANCE = 2e-4
+#: The periods after which a backlog that grows evenly is taken to go on growing.
+SETTLING_PERIODS = 8
+
+
+class SteadyState(NamedTuple):
+    """The ``periods`` of a replay that stand for all later ones.
+
+    Attributes:
+        seconds, error: the time by which the slowest worker or transfer advances in a period, and its uncertainty.
+        is_settled: whether these periods repeat. Otherwise they are a sample.
+    """
+
+    replayed: ClockReplay
+    periods: range
+    seconds: float
+    error: float
+    is_settled: bool
 
 
 def find_steady_state(
-    simulate: Callable[[int], ClockReplay], steps: int, least: int = 1, has_stragglers: bool = False
-) -> Replay:
-    """Return the times of one period of a cycle in its steady state.
+    simulate: Callable[[int], ClockReplay],
+    steps: int,
+    attempts: Iterable[range],
+    tolerance: float = TOLERANCE,
+    after: int | None = None,
+) -> SteadyState:
+    """Return the first of ``attempts`` whose periods repeat within the relative ``tolerance``, or else the last.
 
     Args:
         simulate: returns a replay of at least so many periods, from an idle network.
         steps: the length of a period.
-        least: the fewest periods to simulate.
+        attempts: the periods to compare, from 0, in ever longer replays. They are the budget of the search.
+        after: the steps before the first period of a run that ends; None for a cycle without end. Only there does a
+            growing queue set the pace, and may the repeating periods be fewer than those of the attempt.
     """
-    periods = least
-    while True:
-        replayed = simulate(periods)
-        states = _list_states(replayed, steps, periods)
-        if has_stragglers or replayed.network.varies:
-            # No period equals another. The first stands for all, unless it leaves work to the next.
-            if states[1].max() <= replayed.columns["simulated_seconds"][steps - 1]:
-                return _select_periods(replayed, steps, range(1), states)
-            if periods >= _SETTLING_PERIODS:
-                return _select_typical_periods(replayed, steps, states)
-        elif window := _find_window(states[periods // 2 :], may_drift=periods >= _SETTLING_PERIODS):
-            return _select_periods(replayed, steps, range(periods - window, periods), states)
-        elif periods >= max(_SAMPLE_PERIODS, 4 * least) and periods * steps >= _SAMPLE_STEPS:
-            sample = _select_typical_periods(replayed, steps, states)
-            is_precise = sample.error_seconds <= _SAMPLE_ERROR * sample.seconds
-            if is_precise or periods * steps * replayed.network.workers >= _MAX_WORKER_STEPS:
-                return sample
-        periods *= 2
+    for periods in attempts:
+        replayed = simulate(periods.stop)
+        states = list_states(replayed, steps, periods.stop, after or 0)[periods.start :]
+        found = []
+        # A longer window must occur twice, because any that holds one burst of messages advances everything equally.
+        for window in range(1, max(1, len(periods) // 2) + 1):
+            advances = (states[window:] - states[:-window]) / window
+            may_drift = after is None and periods.stop >= SETTLING_PERIODS and len(advances) > 2 * window
+            state = SteadyState(replayed, periods, float(advances.mean(axis=0).max()), float(np.ptp(advances)), False)
+            if np.ptp(advances, axis=0 if may_drift else None).max() > tolerance * advances.max():
+                found.append(state)
+            elif after is None:
+                return state._replace(periods=periods[-window:], seconds=float(advances[-1].max()), is_settled=True)
+            elif len(periods) % window == 0:
+                return state._replace(is_settled=True)
+    return min(found, key=lambda state: state.error)
 
 
-def _list_states(replayed: ClockReplay, steps: int, periods: int) -> Column:
-    """Return when the workers and each step's transfers end each period, after zeros: [periods + 1, workers + steps].
+def list_states(replayed: ClockReplay, steps: int, periods: int, after: int = 0) -> Column:
+    """Return when the workers and each step's transfers start and end the periods: [periods + 1, workers + steps].
 
     Transfers that end before any worker does cannot affect the next period, and get that worker's time.
     """
-    ends = replayed.list_ends()[: periods * steps].reshape(periods, steps, -1)
+    ends = np.pad(replayed.list_ends(), ((steps, 0), (0, 0)))[after : after + (periods + 1) * steps]
+    ends = ends.reshape(periods + 1, steps, -1)
     workers = ends[:, -1, :-1]
     transfers = np.maximum(np.maximum.accumulate(ends[:, :, -1]), workers.min(axis=1, keepdims=True))
-    return np.pad(np.hstack([workers, transfers]), ((1, 0), (0, 0)))
+    return np.hstack([workers, transfers])
 
 
-def _find_window(states: Column, may_drift: bool) -> int | None:
-    """Return the fewest periods over which everything advances equally, or with ``may_drift`` at its own fixed pace."""
-    # A longer window must occur twice, because any that holds one burst of messages advances everything equally.
-    for window in range(1, max(2, (len(states) + 1) // 2)):
-        advances = states[window:] - states[:-window]
-        is_repeated = may_drift and len(advances) > 2 * window
-        if np.ptp(advances, axis=0 if is_repeated else None).max() <= _TOLERANCE * advances.max():
-            return window
-    return None
+def average_periods(state: SteadyState, steps: int) -> Column:
+    """Return the mean duration, compute seconds and hidden seconds of each step of a period: [3, steps]."""
+    columns = state.replayed.columns
+    durations = np.diff(columns["simulated_seconds"], prepend=0.0)
+    times = np.array([durations, columns["compute_seconds"], columns["hidden_comm_seconds"]])
+    selected = times[:, state.periods.start * steps : state.periods.stop * steps]
+    return set_pace(selected.reshape(3, -1, steps).mean(axis=1), state.seconds)
 
 
-def _select_periods(replayed: ClockReplay, steps: int, periods: range, states: Column) -> Replay:
-    if len(replayed.columns["simulated_seconds"]) == steps:
-        return replayed
-    return SteadyReplay(replayed, steps, periods, (states[periods.stop] - states[periods.start]) / len(periods))
-
-
-def _select_typical_periods(replayed: ClockReplay, steps: int, states: Column) -> Replay:
-    """Return the later periods whose pace is closest to the trend, so that they hold their share of any bursts."""
-    numbers = np.arange(len(states) // 4, len(states))
-    centered = (numbers - numbers.mean())[:, None]
-    slopes = (centered * states[numbers]).sum(axis=0) / (centered * centered).sum()
-
-    def measure_deviation(periods: range) -> float:
-        return float(abs((states[periods.stop] - states[periods.start]).max() / len(periods) - slopes.max()))
-
-    third = len(numbers) // 3
-    ends = min(third, _MAX_WINDOW_ENDS)
-    windows = (range(start, stop) for start in numbers[:ends] for stop in numbers[-ends:])
-    typical = _select_periods(replayed, steps, min(windows, key=measure_deviation), states)
-    typical.error_seconds += float(np.ptp(states[numbers] - centered * slopes, axis=0).max()) / third
-    typical.is_settled = False
-    return typical
+def set_pace(times: Column, seconds: float) -> Column:
+    """Return ``times`` for a period of ``seconds``. If a queue of transfers sets the pace, workers come to wait for it."""
+    durations = np.maximum(0.0, times[0])
+    wait = seconds - durations.sum()
+    return np.array(
+        [durations + wait / len(durations) if wait >= 0 else durations * seconds / durations.sum(), *times[1:]]
+    )
 
 
 class SteadyReplay(Replay):
-    """The mean of some ``periods`` of a longer replay, given the seconds by which each part of it ``advances`` in one.
+    """A period with the mean ``times`` of :func:`average_periods`.
 
-    Single operations have their times of the shortest of these periods.
+    Single operations have their times of the shortest of ``state.periods``, and the rest of the mean is spent waiting.
+    With ``stretches``, each step is scaled to its mean duration instead.
     """
 
-    def __init__(self, replayed: ClockReplay, steps: int, periods: range, advances: Column) -> None:
-        def select(column: Column | list[float]) -> Column:
-            return np.reshape(column[periods.start * steps : periods.stop * steps], (-1, steps))
-
-        self.network = replayed.network
-        self.buckets = replayed.buckets
-        self._replayed = replayed
-        ends = [0.0, *replayed.columns["simulated_seconds"]]
-        durations = select(np.diff(ends))
-        first = steps * periods[int(durations.sum(axis=1).argmin())]
+    def __init__(self, state: SteadyState, times: Column, stretches: bool = False) -> None:
+        steps = times.shape[1]
+        self.network = state.replayed.network
+        self.buckets = state.replayed.buckets
+        self.error_seconds = state.error
+        self.is_settled = state.is_settled
+        self._replayed = state.replayed
+        ends = np.array([0.0, *state.replayed.columns["simulated_seconds"]])
+        first = steps * min(state.periods, key=lambda period: ends[steps * (period + 1)] - ends[steps * period])
         self._steps = range(first, first + steps)
-        self._origin = ends[first]
-        means = {name: select(replayed.columns[name]).mean(axis=0) for name in STEP_TIME_COLUMNS}
-        self.error_seconds = float(np.ptp(advances))
-        # The slowest part sets the pace. If that is a queue of transfers, the workers will come to wait for it.
-        wait = max(0.0, float(advances.max()) / steps - float(durations.mean()))
-        means["exposed_comm_seconds"] += wait
-        means["simulated_seconds"] = np.cumsum(durations.mean(axis=0) + wait)
-        self.columns = {name: means[name].tolist() for name in replayed.columns}
+        self._origin = float(ends[first])
+        own = np.diff(ends)[self._steps]
+        self._factors = np.divide(times[0], own, out=np.ones(steps), where=stretches & (own > 0))
+        durations, compute, hidden = times
+        # As in a run, compute that exceeds a step's duration is taken from the exposed time of the other steps.
+        exposed = np.maximum(0.0, durations - compute)
+        exposed *= max(0.0, (durations - compute).sum()) / (exposed.sum() or 1.0)
+        columns = dict(zip(STEP_TIME_COLUMNS, (compute, exposed, hidden), strict=True))
+        self.columns = {name: columns.get(name, np.cumsum(durations)).tolist() for name in TIME_COLUMNS}
 
     @cached_property
     def ledger(self) -> Ledger:
@@ -145,7 +142,7 @@ class SteadyReplay(Replay):
 
     @cached_property
     def timelines(self) -> list[StepTimeline]:
-        timelines = self._replayed.timelines[self._steps.start : self._steps.stop]
+        timelines = list(map(StepTimeline.scale, self._replayed.timelines[self._steps.start :], self._factors.tolist()))
         wait = max(0.0, self.seconds - sum(one.end - one.start for one in timelines))
         return [*timelines[:-1], replace(timelines[-1], end=timelines[-1].end + wait)]
 

@@ -1,7 +1,7 @@
 """Mean step times of a recorded run whose workers issued different operations, for searches over many networks.
 
-Such a run has no identical steps whose simulation could be reused. If it is long and its steps repeat, only the first
-cycles are therefore simulated, and the later half of them stands for the rest of the run.
+Such a run has no identical steps whose simulation could be reused. If it is long and its steps repeat, the steady state
+of its first cycles therefore stands for the rest.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
+from typing import cast
 
 import numpy as np
 
@@ -20,7 +21,8 @@ from simdist.errors import InputError
 from simdist.results.io.schemas import Column
 from simdist.runs.replay.core import RoutingCache
 from simdist.runs.replay.events import EventSteps
-from simdist.runs.replay.recording import ReplayOptions
+from simdist.runs.replay.recording import ClockReplay, ReplayOptions
+from simdist.runs.replay.steady_state import SETTLING_PERIODS, find_steady_state
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.useful_work import useful_seconds
@@ -44,12 +46,11 @@ class EventStepTimes:
 
     Attributes:
         recording: the run's steps.
-        simulated_steps: the number of steps, from the first, that are simulated.
+        simulated_steps: the number of steps, from the first, that are simulated at most.
     """
 
     def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1, launched: bool = False) -> None:
         self.recording = EventSteps(log)
-        exact |= self.recording.is_cycle
         self._cache = RoutingCache()
         self._is_cut_off = len(log.ended) < len(log.wave_indices)
         self._steps = steps
@@ -60,12 +61,32 @@ class EventStepTimes:
             for step, waves in log.iter_steps(worker):
                 if 1 <= step <= steps:
                     self._issued[step - 1][worker] = tuple(wave for wave in waves if self._waves[wave])
-        #: The steps after ``_warm_up``, up to ``simulated_steps``, stand for the steps that are not simulated.
-        self._warm_up, self.simulated_steps = (0, steps) if exact else self._choose_window()
-        #: Whether the last steps differ from those that stand for them, as when a pipeline drains.
-        self._drains = not exact and (stages > 1 or launched) and self.simulated_steps == steps
-        if self._drains:
-            self._warm_up, self.simulated_steps = self._choose_steady_window(stages)
+        self._after = 0
+        self._period = 1
+        self._attempts: list[range] = []
+        if not (exact or self.recording.is_cycle):
+            self._plan_search(1, steps, SIMULATED_REQUESTS)  # the first step may set up state
+            margin = stages  # the steps at both ends that may differ, as when a pipeline fills and drains
+            while (stages > 1 or launched) and not self._attempts and 4 * margin <= steps:
+                self._plan_search(margin, steps - margin, 0)
+                margin *= 2
+        self.simulated_steps = self._after + self._period * self._attempts[-1].stop if self._attempts else steps
+
+    def _plan_search(self, first: int, last: int, budget: int) -> None:
+        """Choose the cycles to compare, within a ``budget`` of requests, if the steps between these two repeat."""
+        later = self._issued[first:last]
+        if not (period := self._find_step_period(later)):
+            return
+        requests = [sum(isinstance(op, CollectiveOp | SendOp | ReceiveOp) for op in wave) for wave in self._waves]
+        size = sum(1 + sum(requests[wave] for wave in waves) for step in later[:period] for waves in step)
+        # Bursts of micro-batches, or of delayed exchanges, recur within the steps that it takes to fill a pipeline.
+        least = math.ceil(first / period)
+        most = max(least, budget // size)
+        self._after = first + (self._steps - first) % period  # leaves whole cycles
+        self._period = period
+        if self._after + most * period < self._steps:
+            lengths = [most // 4, most] if most // 4 >= least + SETTLING_PERIODS else [most]
+            self._attempts = [range(min(length // 2, length - least), length) for length in lengths]
 
     def _find_step_period(self, issued: Sequence[Sequence[tuple[int, ...]]]) -> int:
         """Return the number of steps after which ``issued`` repeats, or 0 if it does not hold two cycles."""
@@ -75,26 +96,6 @@ class EventStepTimes:
             totals = [Counter(amounts[wave] for waves in step for wave in waves) for step in issued]
             period = find_period([frozenset(total.items()) for total in totals])
         return period if 2 * period <= len(issued) else 0
-
-    def _choose_steady_window(self, stages: int) -> tuple[int, int]:
-        """Return a window of a pipeline whose first and last steps differ, because it fills and drains."""
-        margin = stages
-        while 4 * margin <= self._steps:
-            if period := self._find_step_period(self._issued[margin:-margin]):
-                # Bursts of micro-batches, or of delayed exchanges, recur within the steps that it takes to settle.
-                return margin, margin + period * math.ceil(margin / period)
-            margin *= 2
-        return 0, self._steps
-
-    def _choose_window(self) -> tuple[int, int]:
-        steps, later = self._steps, self._issued[1:]  # the first step may set up state
-        if not (period := self._find_step_period(later)):
-            return 0, steps
-        requests = [sum(isinstance(op, CollectiveOp | SendOp | ReceiveOp) for op in wave) for wave in self._waves]
-        size = sum(1 + sum(requests[wave] for wave in waves) for step in later[:period] for waves in step)
-        cycles = max(1, SIMULATED_REQUESTS // size)
-        last = (steps - 1) % period + 1 + cycles * period  # leaves whole cycles
-        return (0, steps) if last >= steps else (last - math.ceil(cycles / 2) * period, last)
 
     def count_simulated_waves(self, conditions: HasTimingConfig) -> int:
         """Return the number of waves that :meth:`step_seconds` simulates, or whose simulation would cost as much."""
@@ -106,11 +107,6 @@ class EventStepTimes:
         options = ReplayOptions(shared=self._cache.get(conditions), last_step=self.simulated_steps)
         simulated = self.recording.build_reduced_clock(conditions, options).members
         return min(total, search + sum(len(step[worker]) for step in steps for worker in simulated))
-
-    def _mean(self, warm_up: float, total: float) -> float:
-        """Return the mean per step of the whole run, given the totals after the warm-up and the simulated steps."""
-        repeats = (self._steps - self.simulated_steps) / max(1, self.simulated_steps - self._warm_up)
-        return (total + repeats * (total - warm_up)) / max(1, self._steps)
 
     def useful_seconds(self, model: ComputeModel, checkpointed: bool) -> float:
         """Return the mean seconds per step and worker in forward and backward passes; see :func:`useful_seconds`."""
@@ -129,32 +125,38 @@ class EventStepTimes:
                 / model.workers
                 for worker, (waves, slowness) in enumerate(zip(issued, model.slowness_at_step(step), strict=True))
             )
-            for step, issued in enumerate(self._issued[: None if self._drains else self.simulated_steps], 1)
+            for step, issued in enumerate(self._issued[: self.simulated_steps], 1)
         ]
-        if self._drains:
-            return math.fsum(by_step) / max(1, self._steps)
-        return self._mean(math.fsum(by_step[: self._warm_up]), math.fsum(by_step))
+        return math.fsum(self._extend(np.array(by_step), *self._attempts[-1:])) / max(1, self._steps)
 
     def step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean simulated seconds per step under the given timing settings."""
-        ends = self._simulate_window(conditions)
-        return self._mean(ends[self._warm_up], ends[-1])
+        return float(self.estimate_ends(conditions)[-1]) / self._steps
 
     def estimate_ends(self, conditions: HasTimingConfig) -> Column:
-        """Return the cumulative seconds of all steps, in which those after the warm-up repeat: [steps]."""
-        durations = np.diff(self._simulate_window(conditions))
-        repeated = np.resize(durations[self._warm_up :], self._steps - self._warm_up)
-        return np.cumsum([*durations[: self._warm_up], *repeated])
+        """Return the cumulative seconds of all steps: [steps]."""
 
-    def _simulate_window(self, conditions: HasTimingConfig) -> list[float]:
-        """Return zero and the time at which each simulated step ends."""
-        replayed = self._cache.replay(
-            self.recording, conditions, shortcuts=True, last_step=self.simulated_steps, is_cut_off=self._is_cut_off
-        )
-        ends = [0.0, *replayed.columns["simulated_seconds"]]
-        if len(ends) <= self.simulated_steps:
-            raise InputError(f"program.json is damaged: it has fewer than {self._steps} steps; run the scenario again")
-        return ends
+        def simulate(steps: int) -> ClockReplay:
+            options = {"last_step": steps, "is_cut_off": self._is_cut_off}
+            replayed = self._cache.replay(self.recording, conditions, shortcuts=True, **options)
+            if len(replayed.columns["simulated_seconds"]) < steps:
+                raise InputError(f"program.json is damaged: it has fewer than {self._steps} steps; run it again")
+            return cast("ClockReplay", replayed)
+
+        if not self._attempts:
+            return np.array(simulate(self._steps).columns["simulated_seconds"])
+        after = self._after
+        period = self._period
+        steady = find_steady_state(lambda stop: simulate(after + stop * period), period, self._attempts, after=after)
+        durations = np.diff(steady.replayed.columns["simulated_seconds"], prepend=0.0)
+        return np.cumsum(self._extend(durations, steady.periods))
+
+    def _extend(self, values: Column, periods: range | None = None) -> Column:
+        """Return a value for each step, given those of the first steps, whose ``periods`` stand for the rest."""
+        if periods is None:
+            return values
+        start, stop = (self._after + self._period * index for index in (periods.start, periods.stop))
+        return np.append(values[:start], np.resize(values[start:stop], self._steps - start))
 
 
 def _count_amounts(wave: WaveOps) -> tuple[float, int]:

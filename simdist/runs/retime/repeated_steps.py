@@ -1,13 +1,9 @@
-"""Bytes and times of a long run, from a recording of a few of its steps and the way in which they repeat.
-
-Equal operations need not take equal time: workers drift apart, and transfers queue up. On each network, the cycle is
-therefore simulated until all workers and transfers advance by the same time in each repeat.
-"""
+"""Bytes and times of a long run, from a recording of a few of its steps and the way in which they repeat."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -23,7 +19,8 @@ from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.mesh_history import MeshTraffic
 from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.replay.lower_bound import check_lower_bound
-from simdist.runs.replay.recording import RecordedSteps, Replay
+from simdist.runs.replay.recording import ClockReplay, RecordedSteps, Replay
+from simdist.runs.replay.steady_state import find_steady_state
 from simdist.runs.retime.replay_result import ReplayResult
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
@@ -45,11 +42,13 @@ class RunTimes(NamedTuple):
     Attributes:
         sample: the number of steps that they are estimated from; None if they are exact.
         buckets: the entries of ``summary.json`` for ``overlap.buckets: auto``.
+        error: the relative uncertainty of that sample, if it is known.
     """
 
     columns: dict[str, Column]
     sample: int | None
     buckets: Mapping[str, Any]
+    error: float | None = None
 
 
 class RepeatedSteps:
@@ -62,11 +61,11 @@ class RepeatedSteps:
 
     def simulate_times(self, conditions: HasTimingConfig, simulator: StepSimulator | None = None) -> RunTimes:
         """Return the times of all steps."""
-        times, rest = self._simulate_until_steady(conditions, simulator or self._build_simulator(conditions))
+        times, rest, error = self._simulate_until_steady(conditions, simulator or self._build_simulator(conditions))
         columns = {name: rest.expand(np.array(times.columns[name])) for name in STEP_TIME_COLUMNS}
         columns["simulated_seconds"] = rest.expand_totals(np.array(times.columns["simulated_seconds"]))
         buckets = summarize_buckets(times.buckets, rest.count_occurrences)
-        return RunTimes(columns, rest.period if rest.sampled else None, buckets)
+        return RunTimes(columns, rest.period if rest.sampled else None, buckets, error)
 
     def estimate_ends(self, conditions: HasTimingConfig) -> Column:
         """Return the cumulative seconds of all steps: [steps]. An event-driven run repeats its recorded cycle."""
@@ -90,7 +89,7 @@ class RepeatedSteps:
         recorded = replay(self.recording, conditions, simulator=simulator, trace=trace)
         ledger = recorded.ledger
         recorded_ends = np.array(recorded.columns["simulated_seconds"])
-        columns, sample, buckets = self.simulate_times(conditions, simulator)
+        columns, sample, buckets, error = self.simulate_times(conditions, simulator)
         table: dict[str, Any] = ledger.columns()
         steps = np.array(table["step"], dtype=np.int64)
         sent = np.zeros(len(recorded_ends), dtype=np.int64)
@@ -110,7 +109,7 @@ class RepeatedSteps:
             conditions,
             [traffic],
             buckets,
-            {"sent_bytes_total": total, "estimated_from_steps": sample},
+            {"sent_bytes_total": total, "estimated_from_steps": sample, "estimated_error": error},
             replayed=recorded,
         )
 
@@ -123,33 +122,37 @@ class RepeatedSteps:
 
     def _simulate_until_steady(
         self, conditions: HasTimingConfig, simulator: StepSimulator
-    ) -> tuple[Replay, Repetition]:
-        """Return the times of a shortened run, and the repetition that extends them to the whole run."""
+    ) -> tuple[Replay, Repetition, float | None]:
+        """Return the times of a shortened run, the repetition that extends them to the whole run, and its error."""
         after, period, repeats, sampled = self.repetition
         if sampled:  # the messages of two copies of a sample need not fit together
-            return self._simulate(conditions, simulator, 1), self.repetition
+            return self._simulate(conditions, simulator, 1), self.repetition, None
+        # Of four parts, the first settles and the last feels the end of the run.
+        last = next(count for count in _CYCLE_COUNTS[1:] if count * period >= _SAMPLE_STEPS)
+        counts = [count for count in _CYCLE_COUNTS if count == last or (count < last and simulator.is_stationary)]
+        attempts = [range(count, 3 * count) for count in counts if 6 * count <= repeats]
         # Where link rates vary over time, no step stands for a later one.
-        for count in () if simulator.network.varies else _CYCLE_COUNTS:
-            length = count * period
-            is_last = length >= _SAMPLE_STEPS and count > 1
-            if not (is_last or simulator.is_stationary):
-                continue
-            # Of four parts, the first settles and the last feels the end of the run.
-            skipped, left = divmod(repeats - 4 * count, 2 * count)
-            if skipped <= 0:
-                break
-            repeated = self.recording.repeat(self.repetition._replace(repeats=4 * count + left))
-            times = replay(repeated, conditions, simulator=simulator)
-            ends = times.list_ends()
-            first, second = (ends[after + part * length : after + (part + 1) * length] for part in (1, 2))
-            is_steady = simulator.is_stationary and np.ptp(second - first) <= _TOLERANCE * np.max(second - first)
-            if is_steady:
-                check_lower_bound(repeated, times, conditions, range(after + length + 1, after + 3 * length + 1))
-            if is_steady or is_last:  # the second part's first step lasts from an end that was not compared
-                return times, Repetition(after + length + 1, 2 * length, 1 + skipped, not is_steady)
-        return self._simulate(conditions, simulator, repeats), Repetition()
+        if attempts and not simulator.network.varies:
 
-    def _simulate(self, conditions: HasTimingConfig, simulator: StepSimulator, repeats: int) -> Replay:
+            def shorten(stop: int) -> int:
+                return 4 * stop // 3 + repeats % (2 * stop // 3)
+
+            steady = find_steady_state(
+                lambda stop: self._simulate(conditions, simulator, shorten(stop)), period, attempts, _TOLERANCE, after
+            )
+            periods = steady.periods
+            is_exact = steady.is_settled and simulator.is_stationary
+            skipped = (repeats - shorten(periods.stop)) // len(periods)
+            # The first step of these periods lasts from an end that was not compared.
+            rest = Repetition(after + periods.start * period + 1, len(periods) * period, 1 + skipped, not is_exact)
+            if is_exact:
+                repeated = self.recording.repeat(self.repetition._replace(repeats=shorten(periods.stop)))
+                check_lower_bound(repeated, steady.replayed, conditions, range(rest.after, rest.end))
+            if is_exact or periods.start == last:
+                return steady.replayed, rest, None if is_exact else steady.error / steady.seconds
+        return self._simulate(conditions, simulator, repeats), Repetition(), None
+
+    def _simulate(self, conditions: HasTimingConfig, simulator: StepSimulator, repeats: int) -> ClockReplay:
         """Simulate the run with the cycle ``repeats`` times."""
         repeated = self.recording.repeat(self.repetition._replace(repeats=repeats))
-        return replay(repeated, conditions, simulator=simulator)
+        return cast("ClockReplay", replay(repeated, conditions, simulator=simulator))

@@ -257,6 +257,8 @@ class RecordedEventRun(RecordedRun):
         transfers = LedgerTable(ledger), times, ledger.sha256()
         buckets = summarize_buckets(replayed.buckets)
         result = ReplayResult(columns, *transfers, trace, conditions, [traffic], buckets, replayed=replayed)
+        if self._recording.is_cycle and not replayed.is_settled:
+            return replace(result, headline={"estimated_error": replayed.error_seconds / replayed.seconds})
         if not self._launched:
             return result
         rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]

@@ -108,7 +108,7 @@ class RunSimulator:
         if run.budgets:
             ends = [self.simulate(budget, changes)["simulated_seconds"] for budget in run.budgets]
             return {**run.steps, "simulated_seconds": merge_totals(ends), **time_exchange(run, changes)}
-        columns, sample, _ = self._simulate(run, changes)
+        columns, sample, *_ = self._simulate(run, changes)
         if self._estimates and sample is not None:
             bias = self._measure_bias(run, changes.get("network.bandwidth"))
             columns = {"simulated_seconds": columns["simulated_seconds"] / bias}
@@ -181,7 +181,7 @@ class RunSimulator:
         """Return the run with a retiming at each of ``rates``."""
         added = []
         for rate in sorted({*rates} - {*list_bandwidths(run)}):
-            columns, sample, buckets = self._simulate(run, {"network.bandwidth": rate})
+            columns, sample, buckets, _ = self._simulate(run, {"network.bandwidth": rate})
             conditions = {**run.conditions, "network": {**run.conditions["network"], "bandwidth": rate}}
             steps = {**run.steps, **columns, **time_exchange(run, {"network.bandwidth": rate})}
             added.append(Retiming(run.path, rate, conditions, steps, estimated_from_steps=sample, buckets=buckets))

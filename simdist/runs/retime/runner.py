@@ -216,7 +216,9 @@ def retime_run(
         notes.append(BUBBLES_NOTE)
     if source := describe_files([recorded.summary]):
         notes.append(f"Times are planned, and losses were {source}")
-    notes += [f"{run.name}: {note}" for _, row in rows for note in describe_estimate(row.get("estimated_from_steps"))]
+    errors = [error for _, row in rows if (error := row.get("estimated_error")) is not None]
+    sample = max((row.get("estimated_from_steps") or 0 for _, row in rows), default=0)
+    notes += [f"{run.name}: {note}" for note in describe_estimate(sample, max(errors, default=None))]
     notes += [f"{run.name}: {note}" for _, row in rows for note in describe_memory_shortage(row)]
     if recorded.missing_costs:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
