@@ -1,0 +1,205 @@
+"""Check that worse conditions never shorten a step, on drawn models, GPUs, meshes, methods and networks.
+
+``python -m tests.planner.drawn_directions 0 1000`` checks the seeds from 0 to 999. Each seed plans one set-up from a
+dry run, and replays it with less bandwidth, more latency, a slower device and one condition that varies. It also
+replays it with a condition that never occurs, which must change nothing.
+
+A step that gets shorter by over 1% fails, unless switching off one of :data:`ANOMALIES` removes the gain.
+"""
+
+import argparse
+import io
+import sys
+import warnings
+from collections import Counter
+from contextlib import redirect_stderr, suppress
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import pytest
+
+import simdist
+from simdist.errors import InputError
+from simdist.runs.replay.core import replay
+from simdist.scenario.overrides import override
+
+TOLERANCE = 0.01
+MODELS = {"gpt2-124m": {}, "llama3.2-1b": {}, "llama3-8b": {"workload.depth": 8}}
+DEVICES = ["h100", "h100", "a100", "b200", "mi300x", "rtx4090"]
+OPTIMIZERS = ["adamw", "adamw", "muon", "dion", "orth_dion"]
+LOCAL_SCHEDULES = [
+    {"name": "diloco", "every": 3},
+    {"name": "local_sgd", "every": 2},
+    {"name": "streaming_diloco", "every": 4, "fragments": 2, "delay": 1},
+    {"name": "gossip"},
+]
+OVERLAPS = [
+    {"policy": "none"},
+    {"policy": "fsdp"},
+    {"policy": "ddp"},
+    {"policy": "dataflow", "buckets": 4},
+    *2 * [{"policy": "dataflow", "buckets": "auto"}],
+]
+#: The mechanisms by which a worse condition can shorten a step, with the settings that switch them off. They are
+#: explained in docs/time_details.md, under "Counterintuitive results".
+ANOMALIES = {
+    "channels": {"compute.contention": 0},
+    "algorithm": {"network.collectives": "nccl(algorithm=ring)"},
+    "order": {"overlap": {"policy": "none"}},
+}
+
+
+class Gain(NamedTuple):
+    """The fraction of a step that a worse condition saves, and the anomalies that explain it."""
+
+    condition: str
+    fraction: float
+    anomalies: tuple[str, ...]
+
+
+def draw_network(rng, shards):
+    """Return the default servers at a drawn rate, sites with one replica each, or another topology."""
+    kind = rng.choice(["servers", "servers", "sites", "sites", "sites", "other"])
+    if kind == "servers":
+        return {"network.bandwidth": rng.choice([25e9, 100e9, 200e9, 400e9, 800e9])}
+    rate = 10 ** rng.uniform(8, 11.6)
+    if kind == "sites":
+        network = {"topology": "sites", "site_size": shards, "latency": rng.choice([1e-4, 1e-3, 0.01, 0.03])}
+    else:
+        network = {"topology": rng.choice(["star", "two-level", "fat-tree"]), "latency": rng.choice([2e-6, 5e-5, 1e-3])}
+    collectives = rng.choice(["nccl", "nccl", "nccl", "ring", "auto", "gloo"])
+    return {"network": {**network, "bandwidth": rate, "collectives": collectives}}
+
+
+def draw_plan(rng, max_workers):
+    """Return the first drawn plan that is valid."""
+    while True:
+        model = rng.choice([*MODELS])
+        mesh = {"replicas": rng.choice([1, 2, 2, 3, 4, 8]), "shards": rng.choice([1, 4, 8, 8, 16, 32, 128])}
+        if rng.random() < 0.2:
+            mesh[rng.choice(["stages", "tensor"])] = 2
+        size = mesh["shards"] * mesh.get("stages", 1) * mesh.get("tensor", 1)
+        schedule = rng.choice(LOCAL_SCHEDULES) if rng.random() < 0.35 else {"name": "every_step"}
+        network = draw_network(rng, size)
+        # Only NCCL on its usual servers has a closed form for hundreds of workers that differ.
+        is_cheap = "network" not in network and "stages" not in mesh and schedule["name"] != "gossip"
+        if not 1 < size * mesh["replicas"] <= (max_workers if is_cheap else max_workers // 8):
+            continue
+        settings = {
+            **MODELS[model],
+            **{f"mesh.{axis}": value for axis, value in mesh.items()},
+            **network,
+            "compute.device": rng.choice(DEVICES),
+            "optimizer": rng.choice(OPTIMIZERS),
+            "schedule": schedule,
+            "overlap": rng.choice(OVERLAPS),
+            "accumulate": 4 if "stages" in mesh else rng.choice([1, 1, 2]),
+        }
+        with suppress(InputError):
+            return simdist.plan(model, settings)
+
+
+def write_trace(path, rows, **settings):
+    path.write_text("seconds,factor\n" + "".join(f"{seconds!r},{factor}\n" for seconds, factor in rows))
+    return {"network.trace": {"path": str(path), **settings}}
+
+
+def draw_worse_conditions(rng, plan, folder):
+    """Return overrides by name. The last varies, and those that are marked ``first steps`` do not last."""
+    network = plan.scenario.network
+    step = plan.step_seconds
+    worker = rng.randrange(plan.scenario.workers)
+    dip = [(0.0, rng.choice([1, 0.2])), (rng.uniform(0.1, 1) * step, 0.5), (1.5 * step, 1)]
+    varying = {
+        "jitter": {"network.jitter": {"sigma": rng.choice([0.05, 0.3]), "every": step * rng.choice([0.3, 5, 1000])}},
+        "trace": write_trace(folder / "dip.csv", dip, period=4 * step),
+        "trace, first steps": write_trace(folder / "dip.csv", dip),
+        "outage, first steps": {"network.outages": [{"start": rng.random() * step, "duration": rng.random() * step}]},
+        "lognormal": {"compute.stragglers": {"name": "lognormal", "sigma": rng.choice([0.02, 0.3])}},
+        "occasional": {"compute.stragglers": {"name": "occasional", "probability": 0.002, "factor": 5}},
+    }
+    name = rng.choice([*varying])
+    slower = [{"compute.speeds": {worker: rng.choice([0.5, 0.9])}}, {"compute.scale": rng.choice([1.1, 2])}]
+    return {
+        "bandwidth": {"network.bandwidth": network.bandwidth * rng.choice([0.25, 0.5, 0.9])},
+        "latency": {"network.latency": network.latency * rng.choice([1.2, 2, 10])},
+        "device": rng.choice(slower),
+        name: varying[name],
+    }
+
+
+def draw_idle_condition(rng, folder):
+    """Return overrides that change nothing in the first day."""
+    return rng.choice(
+        [
+            {"network.outages": [{"start": 1e5, "duration": 60}]},
+            write_trace(folder / "constant.csv", [(0.0, 1), (0.01, 1)], period=0.02),
+            write_trace(folder / "late.csv", [(0.0, 1), (1e9, 0.1)]),
+            {"compute.stragglers": {"name": "occasional", "probability": 0, "factor": 10}},
+            {"compute.stragglers": {"name": "lognormal", "sigma": 0}},
+        ]
+    )
+
+
+def measure_gain(recording, scenario, changes):
+    """Return the fraction of a step that ``changes`` save beyond the uncertainty of both times."""
+    before, after = (replay(recording, one, shortcuts=True) for one in (scenario, override(scenario, changes)))
+    return 1 - (after.step_seconds + after.step_error + before.step_error) / before.step_seconds
+
+
+def explain_gain(recording, scenario, changes):
+    """Return the fewest anomalies, tried singly and then together, without which ``changes`` save no time."""
+    for names in [*zip(ANOMALIES), tuple(ANOMALIES)]:
+        without = {key: value for name in names for key, value in ANOMALIES[name].items()}
+        if measure_gain(recording, override(scenario, without), changes) <= TOLERANCE:
+            return names
+    return ()
+
+
+def check_seed(seed, folder, max_workers=512):
+    """Check the set-up of a seed, and return the gains that :data:`ANOMALIES` explain."""
+    rng = Random(seed)
+    with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
+        warnings.simplefilter("ignore")  # drawn settings are often unwise
+        plan = draw_plan(rng, max_workers)
+        cycle = plan.recorded_steps
+        first_steps = cycle.select([*range(1, plan.steps + 1)] * 2)
+        idle = draw_idle_condition(rng, folder)
+        for recording in (cycle, first_steps):
+            expected, found = (
+                replay(recording, one, shortcuts=True) for one in (plan.scenario, override(plan.scenario, idle))
+            )
+            tolerance = 1e-6 * expected.step_seconds + expected.step_error
+            assert found.step_seconds == pytest.approx(expected.step_seconds, abs=tolerance), idle
+        gains = []
+        for name, changes in draw_worse_conditions(rng, plan, folder).items():
+            recording = first_steps if name.endswith("first steps") else cycle
+            if (fraction := measure_gain(recording, plan.scenario, changes)) > TOLERANCE:
+                gains.append(Gain(name, round(fraction, 4), explain_gain(recording, plan.scenario, changes)))
+        assert all(gain.anomalies for gain in gains), gains
+        return gains
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("start", type=int, help="the first seed")
+    parser.add_argument("stop", type=int, help="the seed after the last")
+    arguments = parser.parse_args()
+    outcomes = Counter()
+    for seed in range(arguments.start, arguments.stop):
+        with TemporaryDirectory() as folder:
+            try:
+                gains = check_seed(seed, Path(folder))
+                outcomes.update([f"{one.condition}: {'+'.join(one.anomalies)}" for one in gains] or ["no gain"])
+                print(f"seed {seed}: {gains or 'no gain'}", flush=True)
+            except Exception as error:  # a long run reports all its failures
+                outcomes["failed"] += 1
+                print(f"seed {seed}: failed: {type(error).__name__}: {error}", flush=True)
+    print(dict(outcomes))
+    return bool(outcomes["failed"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
