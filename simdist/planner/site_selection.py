@@ -42,6 +42,15 @@ class SitePlan(NamedTuple):
     plan: RunEstimate
     fit: MemoryFit
 
+    def to_dict(self, tokens: float | None) -> dict[str, Any]:
+        """Return the plan as plain data, with the days that ``tokens`` take."""
+        return {
+            "settings": {**self.settings, **self.fit.settings},
+            "step_seconds": self.plan.step_seconds,
+            "global_batch": self.plan.global_batch,
+            "days": None if tokens is None else self.plan.count_days(tokens),
+        }
+
 
 class UnhelpfulSites(NamedTuple):
     """Sites that raise the throughput by less than :data:`MIN_SPEEDUP`.
@@ -101,6 +110,13 @@ def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Plan
             return None
         reached = max(reached, peak * alone.fit.plan.utilisation if alone.fit.plan else 0.0)
     return min(found, key=lambda alone: rank_fit(alone.fit))
+
+
+def plan_method_alone(scenario: Scenario, simulators: SimulatorCache, planner: Planner) -> SitePlan | None:
+    """Like :func:`plan_best_site`, without the compression between replicas, as a report's one site alone."""
+    uncompressed = {"compression.replicas": None} if scenario.compression.replicas else {}
+    site = plan_best_site(change_plan(scenario, uncompressed), simulators, planner)
+    return site and site._replace(settings={**uncompressed, **site.settings})
 
 
 def _plan_site(scenario: Scenario, index: int, selection: dict[str, Any], planner: Planner) -> SitePlan:

@@ -6,7 +6,7 @@ import pytest
 
 import simdist
 from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
-from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.compare.multiplier_band import TokenMultiplier
 from simdist.results.reporting.real_size_report import list_real_size_tables
 from tests.results.compare.test_real_size import BASELINE, build, list_verdicts
 
@@ -84,4 +84,4 @@ def test_other_replicas_or_more_compression_prevent_a_winner(measured, planned, 
     plain = build({"A": (9, 0), "B": (1, 0)}, {"A": BASELINE, "B": TokenMultiplier(1.0)})
     comparison = replace(plain, carried_over={"B": carried})
     assert list_verdicts(comparison) == [("B", None if wins else "A")]
-    assert all(change in comparison.conclusion.splitlines()[0] for change in carried.describe_changes())
+    assert all(change in comparison.conclusion.splitlines()[1] for change in carried.describe_changes())

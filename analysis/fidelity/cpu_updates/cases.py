@@ -9,7 +9,7 @@ from typing import NamedTuple
 from simdist import Scenario
 from simdist.scenario.overrides import override
 
-_DEMO = run_path(str(Path(__file__).parents[3] / "scenarios" / "bandwidth_vs_convergence.py"))
+_DEMO = run_path(str(Path(__file__).parents[3] / "scenarios" / "encoded_optimizers.py"))
 
 
 class Case(NamedTuple):
@@ -34,7 +34,7 @@ HELD_OUT = [Case(96, 4, 2, 4), Case(320, 4, 2, 1)]
 
 
 def build_methods(case: Case) -> dict[str, Scenario]:
-    """Return each method in float32, and between replicas also in the demo's encoding. None of them overlaps."""
+    """Return each method in float32, and between replicas also in its selected encoding. None of them overlaps."""
     shape = {"workload.width": case.width, "workload.depth": case.depth}
     mesh = {"mesh.replicas": case.replicas, "mesh.shards": case.shards}
     wire = {f"wire.{kind}": "fp32" for kind in ("params", "grads", "factors")}

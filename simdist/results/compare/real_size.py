@@ -16,9 +16,9 @@ from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
+from simdist.results.compare.link_surface import Patch
 from simdist.results.compare.margins import Margin, export_range, measure_margin
-from simdist.results.compare.rung_trends import Trend
-from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
+from simdist.results.compare.multiplier_band import BAND_WIDENING, TokenMultiplier, Trend
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.units import SECONDS_PER_DAY, format_count, format_days
 
@@ -87,6 +87,9 @@ class RealSizeComparison:
         caption: the sites, GPUs and latency in a few words.
         larger_batch: the same comparison at a larger global batch, with the same tokens and multipliers.
         assumed_traffic: method -> its parts whose bytes depend on values. Its plan may be too fast or too slow.
+        omissions: sentences on the methods that are not ranked across sites, or whose multipliers may be too high.
+        latency: the cluster's own one-way latency in seconds.
+        surfaces: by choice across sites, patches of the seconds of a step and of its compute, if they were requested.
     """
 
     choices: Mapping[str, Choice]
@@ -99,7 +102,7 @@ class RealSizeComparison:
     setup: Mapping[str, str] = field(default_factory=dict)
     measured_parameters: int | None = None
     fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    exact: Collection[str] = ()
+    exact: Sequence[str] = ()
     trends: Mapping[str, Trend] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
@@ -107,6 +110,9 @@ class RealSizeComparison:
     caption: str = ""
     larger_batch: RealSizeComparison | None = None
     assumed_traffic: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    omissions: Sequence[str] = ()
+    latency: float = 0.0
+    surfaces: Mapping[str, Sequence[Patch]] = field(default_factory=dict)
 
     @cached_property
     def changed_methods(self) -> dict[str, str]:
@@ -204,8 +210,9 @@ class RealSizeComparison:
     def _find_decider(
         self, part: FastestRange, rivals: Collection[str], worst: Mapping[str, TimeCurve]
     ) -> Decider | None:
-        """Return the closest of the rivals that can win within the bands, in the middle of a range."""
-        rate = float(f"{math.sqrt(part.low * part.high):.2g}")
+        """Return the closest of the rivals that can win within the bands, on the own link or in a range's middle."""
+        middle = float(f"{math.sqrt(part.low * part.high):.2g}")
+        rate = self.bandwidth if part.low <= self.bandwidth <= part.high else middle
 
         def estimate(label: str, multiplier: float = 1.0) -> float:
             return float(interpolate_seconds(self.scale_times(label, multiplier), [rate])[0])
@@ -235,18 +242,31 @@ class RealSizeComparison:
         return f"Multipliers were measured at {size} parameters, and {self.model} has {factor:,.10g} times as many."
 
     @property
+    def token_note(self) -> str:
+        """A sentence on where each method's tokens come from, which is why a ranking may name another winner."""
+        is_given = any(one.source == "given" and not one.is_baseline for one in self.multipliers.values())
+        source = "the given multipliers" if is_given else "the tokens that the study measured for each method"
+        return f"These times use {source}; plan --compare assumes equal tokens."
+
+    @property
     def batch_note(self) -> str:
         """Sentences that state the global batch, and what is fastest at a larger one."""
         text = f"These ranges hold for {self.batch_text}."
         if (larger := self.larger_batch) is None:
             return text
-        parts = [larger._name(one.labels[0]) + (f" up to {one.end.text}" if one.end else "") for one in larger.ranges]
-        return f"{text} With {larger.batch_text} and equal {self.unit} in all, the fastest is {', then '.join(parts)}."
+        return f"{text} With {larger.batch_text} and equal {self.unit} in all, the fastest is {larger.list_fastest()}."
+
+    def list_fastest(self) -> str:
+        """Return :attr:`ranges` as a phrase."""
+        parts = [self._name(one.labels[0]) + (f" up to {one.end.text}" if one.end else "") for one in self.ranges]
+        return ", then ".join(parts)
 
     @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede the verdict: unequal conditions, changed methods, and trends that leave a band."""
+        """The sentences that precede the verdict: unequal conditions, layouts, changed methods, and trends."""
         notes = [difference.describe("--set") for difference in self.differences]
+        layouts = {method: text for method, one in self.carried_over.items() if (text := one.describe_layout())}
+        notes += [f"For {join_labels(methods, limit=4)}, {text}." for text, methods in group_by_reason(layouts).items()]
         for change, methods in group_by_reason(self.changed_methods).items():
             notes.append(f"The plan is not what was measured, so {join_labels(methods)} cannot be a winner: {change}.")
         for method, trend in self.trends.items():
@@ -263,18 +283,12 @@ class RealSizeComparison:
         margin = f" It is {outcome.margin.describe()}." if outcome.margin else ""
         if (decider := outcome.decider) is None:
             return self._name(leader), f"is the winner across the bands.{margin}"
-        own = self.get_multiplier(leader)
-        other = self.get_multiplier(decider.rival)
-        ratio = f"{own.shown / other.shown:.3g}×"
-        if own.bound or other.bound:
-            ratio = f"{own.text} against {other.text}"
-        evidence = f"the study measured {ratio}"
-        if "given" in (own.source, other.source):
-            evidence = f"the given multipliers make that {ratio}"
-        elif self.measured_parameters:
-            evidence += f" at {format_count(self.measured_parameters)} parameters"
-        condition = f"it needs under {decider.limit:.3g}× the {self.unit} of {self._name(decider.rival)}"
-        return self._name(leader), f"wins at {rate_label(decider.bandwidth)} if {condition}; {evidence}.{margin}"
+        ties = join_words([*map(self._name, outcome.range.labels[1:])], limit=3)
+        lead = f"ties with {ties}" if ties else "is fastest with these multipliers"
+        rival = self._name(decider.rival)
+        needed = self.get_multiplier(leader).shown / decider.limit
+        reversal = f"At {rate_label(decider.bandwidth)}, {rival} would be faster with a multiplier below {needed:#.3g}×"
+        return self._name(leader), f"{lead}.{margin} {reversal}; it has {self.get_multiplier(decider.rival).text}."
 
     def _name(self, label: str) -> str:
         choice = self.choices[label]
@@ -307,8 +321,10 @@ class RealSizeComparison:
         width = max(len(one.range.span) for one in self.outcomes)
         rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
-        verdict = [self.describe_own_link(), lead, *rows, self.batch_note]
-        return "\n".join(filter(None, [*self.condition_notes, *verdict, self.extrapolation, BAND_NOTE]))
+        verdict = [self.describe_own_link(), *self.omissions, lead, *rows, self.batch_note]
+        return "\n".join(
+            filter(None, [self.token_note, *self.condition_notes, *verdict, self.extrapolation, BAND_NOTE])
+        )
 
     def __repr__(self) -> str:
         return self.conclusion
@@ -325,6 +341,7 @@ class RealSizeComparison:
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
             "changed_methods": self.changed_methods,
+            "omissions": [*self.omissions],
             "carried_over": {
                 method: {"study": one.study._asdict(), "plan": one.plan._asdict()}
                 for method, one in self.carried_over.items()

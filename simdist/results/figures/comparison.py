@@ -37,6 +37,7 @@ from simdist.results.figures.loss import (
     plot_metric_vs_steps,
     select_thin_lines,
 )
+from simdist.results.figures.loss_vs_bandwidth import LOSS_FIGURE, draw_loss_vs_bandwidth
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.figures.print_width import drawing_for_width, fit_to_width
@@ -52,6 +53,7 @@ from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.scaling import SCALING_FIGURES
 from simdist.results.figures.style import save_figure
 from simdist.results.figures.time_vs_bandwidth import plot_time_split, plot_utilization_vs_bandwidth
+from simdist.results.figures.two_sizes import SIZES_FIGURE, draw_two_sizes
 from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.reporting.experiment_summary import summarize_assumptions
 from simdist.results.reporting.scaling_conclusion import summarize_size_differences
@@ -368,6 +370,8 @@ FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     **SCALING_FIGURES,
     LADDER_FIGURE: draw_ladder,
     "time_vs_bandwidth": _limit(draw_time_vs_bandwidth),
+    SIZES_FIGURE: _limit(draw_two_sizes),
+    LOSS_FIGURE: _limit(draw_loss_vs_bandwidth),
     "speedup_vs_bandwidth": _limit(draw_speedup),
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,

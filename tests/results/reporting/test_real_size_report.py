@@ -9,9 +9,8 @@ from matplotlib.text import Text
 
 from simdist.commands.report_real_size import print_comparison
 from simdist.errors import InputError
+from simdist.results.compare.multiplier_band import TokenMultiplier, Trend
 from simdist.results.compare.real_size import Choice, RealSizeComparison
-from simdist.results.compare.rung_trends import Trend
-from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.figures.real_size import plot_real_size
 from simdist.results.figures.time_vs_bandwidth import NEAR_MISS_OPACITY
 from simdist.results.reporting.real_size_report import build_real_size_table, choose_real_size_folder
@@ -106,7 +105,7 @@ def test_a_trend_has_its_direction(is_rising, direction, verb):
 def test_the_text_gives_the_conditions_the_verdict_the_table_and_the_setup_in_order(capsys):
     print_comparison(COMPARISON)
     text = " ".join(capsys.readouterr().out.split())
-    parts = ("optimizer.rank=4", "Base on one site alone", "1.00× against at most 0.50×", "up to", ">150", "16 H100")
+    parts = ("optimizer.rank=4", "Base on one site alone", "up to", "it has at most 0.50×", ">150", "16 H100")
     places = [text.index(part) for part in parts]
     assert places == sorted(places)
 
