@@ -23,9 +23,12 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.runs.replay.core import replay
+from simdist.runs.replay.recording import Sample
 from simdist.scenario.overrides import override
 
 TOLERANCE = 0.01
+#: A systematic gain shows in few draws. A single one would count its whole gain as uncertainty.
+SAMPLE = Sample(draws=4, periods=1)
 MODELS = {"gpt2-124m": {}, "llama3.2-1b": {}, "llama3-8b": {"workload.depth": 8}}
 DEVICES = ["h100", "h100", "a100", "b200", "mi300x", "rtx4090"]
 OPTIMIZERS = ["adamw", "adamw", "muon", "dion", "orth_dion"]
@@ -143,9 +146,14 @@ def draw_idle_condition(rng, folder):
     )
 
 
+def time_pair(recording, scenario, changes):
+    """Return the replays without and with ``changes``."""
+    return [replay(recording, one, shortcuts=True, sample=SAMPLE) for one in (scenario, override(scenario, changes))]
+
+
 def measure_gain(recording, scenario, changes):
     """Return the fraction of a step that ``changes`` save beyond the uncertainty of both times."""
-    before, after = (replay(recording, one, shortcuts=True) for one in (scenario, override(scenario, changes)))
+    before, after = time_pair(recording, scenario, changes)
     return 1 - (after.step_seconds + after.step_error + before.step_error) / before.step_seconds
 
 
@@ -168,9 +176,7 @@ def check_seed(seed, folder, max_workers=512):
         first_steps = cycle.select([*range(1, plan.steps + 1)] * 2)
         idle = draw_idle_condition(rng, folder)
         for recording in (cycle, first_steps):
-            expected, found = (
-                replay(recording, one, shortcuts=True) for one in (plan.scenario, override(plan.scenario, idle))
-            )
+            expected, found = time_pair(recording, plan.scenario, idle)
             tolerance = 1e-6 * expected.step_seconds + expected.step_error
             assert found.step_seconds == pytest.approx(expected.step_seconds, abs=tolerance), idle
         gains = []
@@ -186,12 +192,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("start", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last")
+    parser.add_argument("--max-workers", type=int, default=512, help="the largest mesh")
     arguments = parser.parse_args()
     outcomes = Counter()
     for seed in range(arguments.start, arguments.stop):
         with TemporaryDirectory() as folder:
             try:
-                gains = check_seed(seed, Path(folder))
+                gains = check_seed(seed, Path(folder), arguments.max_workers)
                 outcomes.update([f"{one.condition}: {'+'.join(one.anomalies)}" for one in gains] or ["no gain"])
                 print(f"seed {seed}: {gains or 'no gain'}", flush=True)
             except Exception as error:  # a long run reports all its failures

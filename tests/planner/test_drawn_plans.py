@@ -2,7 +2,7 @@
 
 import pytest
 
-from simdist.runs.replay import core, lockstep
+from simdist.runs.replay import core
 from simdist.testing import CheckFailed, check_method
 from simdist.testing.invariants import CHECKS
 from tests.planner import user_methods as own
@@ -36,7 +36,7 @@ def test_check_method_notices_a_plan_with_the_right_bytes_and_the_wrong_time(mon
     scenario = configure_pair(1e9, schedule=own.EagerDiLoCo(is_declared=True), steps=16)
     report = check_method(scenario, skip=CHECKS.keys() - {"plan"})
     assert ([*report.passed], report.skipped) == (["plan"], {})
-    monkeypatch.setattr(lockstep, "find_steady_state", lambda simulate, *args, **options: simulate(1))
+    monkeypatch.setattr(core, "time_cycle", lambda cycle, *settings: cycle.simulate(*settings))
     monkeypatch.setattr(core, "check_lower_bound", lambda *args: None)
     with pytest.raises(CheckFailed, match="seconds per step"):
         check_method(scenario, skip=CHECKS.keys() - {"plan"})

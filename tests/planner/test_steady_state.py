@@ -1,5 +1,6 @@
 """A plan's step is that of a long run, also if transfers cross the end of a period or a class reads the step."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,9 +15,11 @@ from simdist.planner.core import plan
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import StudiedRun, compare_plans
 from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.replay import steady_state
+from simdist.runs.replay import mean_period
 from simdist.runs.replay.core import replay
+from simdist.runs.replay.events import EventSteps
+from simdist.runs.replay.recording import WORK_BUDGET
+from simdist.runs.replay.steady_state import find_steady_state
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.schedules import DiLoCo
@@ -162,24 +165,42 @@ def test_an_adaptive_rank_leaves_no_winner_at_real_size(form, has_winner, tmp_pa
 
 
 def test_times_that_never_repeat_give_their_mean_and_a_note(monkeypatch):
-    monkeypatch.setattr(steady_state, "_find_window", lambda states, may_drift: None)
+    monkeypatch.setattr(mean_period, "find_steady_state", partial(find_steady_state, tolerance=-1.0))
+    monkeypatch.setattr(EventSteps, "estimate_work", lambda self, workers: WORK_BUDGET)
     estimate = plan_default(configure_pair(1e12, latency=3.0, schedule=LateGossip(every=1, delay=2, queued=False)))
     assert estimate.step_seconds == pytest.approx(2 * 3.0 / 3, rel=1e-3)
     assert any("sample" in note for note in estimate.notes)
 
 
-def test_a_sample_grows_until_a_late_change_of_pace_has_settled():
-    def simulate(periods):
-        ends = np.cumsum(
-            [1.0 + 0.1 * (number % 7) ** 2 / (number + 1) if number < 100 else 2.0 for number in range(periods)]
-        )
-        columns = {name: ends.tolist() for name in TIME_COLUMNS}
-        network = SimpleNamespace(varies=False, workers=1)
-        return SimpleNamespace(
-            columns=columns, network=network, buckets={}, list_ends=lambda: np.stack([ends, ends], axis=1)
-        )
+def search(durations, *lengths, **options):
+    """Return the steady state of one worker whose periods take ``durations``, and the lengths that were simulated."""
+    simulated = []
 
-    assert steady_state.find_steady_state(simulate, 1, least=16).seconds == pytest.approx(2.0)
+    def simulate(periods):
+        simulated.append(periods)
+        ends = np.cumsum(durations[:periods])
+        return SimpleNamespace(list_ends=lambda: np.stack([ends, ends], axis=1))
+
+    return find_steady_state(simulate, 1, [range(length // 2, length) for length in lengths], **options), simulated
+
+
+def test_the_search_ends_once_a_late_change_of_pace_has_settled():
+    durations = [1.0 + 0.1 * (number % 7) ** 2 / (number + 1) if number < 100 else 2.0 for number in range(512)]
+    state, simulated = search(durations, 64, 128, 256, 512)
+    assert (state.seconds, state.is_settled, simulated) == (pytest.approx(2.0), True, [64, 128, 256])
+
+
+def test_a_search_that_exhausts_its_budget_gives_a_mean_and_its_uncertainty():
+    durations = np.random.default_rng(0).uniform(1, 3, 64)
+    state, simulated = search(durations, 16, 64)
+    assert (state.periods, state.is_settled, simulated) == (range(32, 64), False, [16, 64])
+    assert abs(state.seconds - 2) < state.error < 0.5
+
+
+def test_a_run_that_ends_repeats_only_whole_windows():
+    state, simulated = search([9.0, *20 * [1.0, 2.0, 6.0]], 16, 18, after=0)
+    assert (state.periods, state.is_settled, simulated) == (range(9, 18), True, [16, 18])
+    assert state.seconds == pytest.approx(3)
 
 
 @pytest.mark.parametrize("name", ["AdamW", "SGD", "Adagrad"])

@@ -5,7 +5,7 @@ import pytest
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp
 from simdist.communication.event_log import EventLog, WorkerTurn
-from simdist.runs.replay import lockstep
+from simdist.runs.replay import core
 from simdist.runs.replay.core import open_recording, replay
 from simdist.runs.replay.lower_bound import LowerBoundError, check_lower_bound
 from simdist.scenario.timing_config import Conditions
@@ -68,7 +68,7 @@ def test_one_step_that_ends_too_early_is_a_bug(steps, conditions, least, cause):
 def test_a_period_that_is_timed_from_an_idle_link_is_a_bug(monkeypatch):
     cycle = open_recording([OVERLAPPED]).select_cycle([1])
     assert replay(cycle, describe()).seconds == pytest.approx(1)
-    monkeypatch.setattr(lockstep, "find_steady_state", lambda simulate, *args, **options: simulate(1))
+    monkeypatch.setattr(core, "time_cycle", lambda cycle, *settings: cycle.simulate(*settings))
     with pytest.raises(LowerBoundError, match="steady period"):
         replay(cycle, describe())
 
