@@ -1174,6 +1174,8 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Members": "GroupWorkers",
         "TOGETHER": "TIME_RTOL",
         "drained": "simulate_round",
+        "seconds_alone": "simdist.compat.timing_helpers:simulate_uncontended",
+        "simulate_uncontended": "simdist.compat.timing_helpers:simulate_uncontended",
     },
     "simdist.timing.compute.codec_profiles": {
         "FREE_OF_CHARGE": "CODEC_FREE",
