@@ -20,6 +20,10 @@ def list_sample_notes(scenario: Scenario, replayed: Replay, is_cycle: bool) -> I
         error = format_error(replayed.error_seconds / replayed.seconds)
         cause = "with stragglers or varying links," if replayed.sample else "the periods never take equal times, so"
         yield f"{cause} the step is the mean of a sample, uncertain by {error}; set steps for the time of a given run"
+    variation = replayed.network.variation
+    if (trace := scenario.network.trace) and trace.period is None and variation and variation.shift(0.0):
+        span = format_time(variation.span)
+        yield f"the step is the mean over the first {span} of network.trace, without its last rates, which follow"
     if outages := scenario.network.outages:
         seconds = format_time(sum(outage.duration for outage in outages))
         yield f"the step and the days leave out network.outages, which last {seconds}; set steps to include them"

@@ -149,7 +149,8 @@ class RepeatedSteps:
                 repeated = self.recording.repeat(self.repetition._replace(repeats=shorten(periods.stop)))
                 check_lower_bound(repeated, steady.replayed, conditions, range(rest.after, rest.end))
             if is_exact or periods.start == last:
-                return steady.replayed, rest, None if is_exact else steady.error / steady.seconds
+                # A sample in which no straggler occurs cannot show how uncertain it is.
+                return steady.replayed, rest, None if steady.is_settled else steady.error / steady.seconds
         return self._simulate(conditions, simulator, repeats), Repetition(), None
 
     def _simulate(self, conditions: HasTimingConfig, simulator: StepSimulator, repeats: int) -> ClockReplay:
