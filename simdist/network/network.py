@@ -38,8 +38,8 @@ class _Routing(NamedTuple):
     """The routes and route-derived caches shared by networks that differ only in link bandwidths.
 
     Networks share this object if two cache keys match. ``layout`` covers the topology and the routing policy.
-    ``limits`` covers the workers' hosts and all other settings. ``paths`` is equal
-    if all routes cross the same links, whatever their latencies.
+    ``limits`` covers the workers' hosts and all other settings. ``paths`` is equal if all routes cross the same links,
+    whatever their latencies.
     """
 
     layout: object

@@ -79,6 +79,7 @@ class _Draw(NamedTuple):
     Attributes:
         times, delay: the result of :func:`average_periods` without stragglers, and what those of mean severity add.
         paced: the seconds per period within a fixed time, and within its first half: [2].
+        has_change: whether a link rate changes within that time.
         lead: by how many seconds per period the gap between the first and the last worker grows.
     """
 
@@ -86,6 +87,7 @@ class _Draw(NamedTuple):
     times: Column
     delay: Column
     paced: Column
+    has_change: bool
     lead: float
     work: float
 
@@ -160,9 +162,13 @@ class _Sampler:
         if self._varies and self._network.variation and (span := self._network.variation.span):
             # A phase of a trace that lies between two draws changes the pace by at most its share of the time.
             noise = max(noise, seconds * (1 / count - periods * self._state.seconds / span))
-        # Short draws overrate the pace. Halving them shows by how much, and for one period equal weights bound that.
-        coarse = count / (1 / halves).sum() if periods > 1 else paced.mean()
-        return times, float(noise), abs(coarse - count / (1 / paced).sum()) + abs(fmean(draw.lead for draw in draws))
+        # A short draw overrates the pace across a change of rates. Halving it shows by how much, and for one period
+        # equal weights bound that.
+        changing = np.array([draw.has_change for draw in draws])
+        if periods == 1:
+            halves = np.where(changing, paced[changing].sum() / max(1, changing.sum()), paced)
+        bias = abs(count / (1 / halves).sum() - count / (1 / paced).sum())
+        return times, float(noise), bias + abs(fmean(draw.lead for draw in draws))
 
     def _draw(self, number: int, periods: int, nominal: _Draw) -> _Draw:
         """Return a draw, without the effects of an idle start, which ``nominal`` has too."""
@@ -194,11 +200,11 @@ class _Sampler:
         ends = states.max(axis=1)
         state = SteadyState(replayed, counted, float(ends[-1] - ends[counted.start]) / periods, 0.0, False)
         times = average_periods(state, self._steps)
-        # A fixed number of periods would run on to the end of an outage, or of a slow phase, and thus distort its share.
+        # A fixed number of periods would run on to the end of a slow phase, and thus distort its share.
         marks = self._state.seconds * (counted.start + np.array([0, periods, periods / 2]))
-        progress = (
-            np.interp(marks, ends, range(len(ends))) + np.maximum(0.0, marks - ends[-1]) / ends[-1] * counted.stop
-        )
+        progress = np.interp(marks, ends, range(len(ends)))
+        progress += np.maximum(0.0, marks - ends[-1]) / ends[-1] * counted.stop
         leads = np.ptp(states[[counted.start, -1], : network.workers], axis=1)
         paced = (marks[1:] - marks[0]) / (progress[1:] - progress[0])
-        return _Draw(state, times, 0 * times, paced, float(leads[1] - leads[0]) / periods, work)
+        has_change = network.sharing.next_change(0.0) < marks[1]
+        return _Draw(state, times, 0 * times, paced, has_change, float(leads[1] - leads[0]) / periods, work)

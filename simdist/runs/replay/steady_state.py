@@ -95,7 +95,7 @@ def average_periods(state: SteadyState, steps: int) -> Column:
 
 
 def set_pace(times: Column, seconds: float) -> Column:
-    """Return ``times`` for a period of ``seconds``. If a queue of transfers sets the pace, workers come to wait for it."""
+    """Return ``times`` for a period of ``seconds``. If a queue of transfers sets the pace, workers wait for it."""
     durations = np.maximum(0.0, times[0])
     wait = seconds - durations.sum()
     return np.array(

@@ -31,6 +31,8 @@ LinkUse: TypeAlias = "tuple[float, float, Index]"
 _MAX_COMPARED = 8
 #: The numbers of evaluated tasks at which to look for contention.
 _EARLY_CHECKS = (32, 128, 512)
+#: So many workers in closed form cost as much as one in an event simulation, by whether the link rates are constant.
+_WORKERS_PER_TASK = {True: 128, False: 8}
 
 
 @dataclass(frozen=True)
@@ -109,7 +111,7 @@ class ClosedFormEvaluator:
         if not is_uncontended(self._uses, self._timer.num_links):
             return None
         end = np.array([lag, *ends])
-        work = len(ends) * (1 + len(lag) / (128 if self._timer.planner.has_constant_links else 8))
+        work = len(ends) * (1 + len(lag) / _WORKERS_PER_TASK[self._timer.planner.has_constant_links])
         return TaskTimes(np.array([lag, *begins])[1:], end[1:], end.max(axis=0), work).spread(classes.of_workers)
 
     def _classify_workers(self) -> WorkerClasses:
