@@ -167,7 +167,7 @@ def explain_gain(recording, scenario, changes):
 
 
 def check_seed(seed, folder, max_workers=512):
-    """Check the set-up of a seed, and return the gains that :data:`ANOMALIES` explain."""
+    """Check a seed's idle condition, and return its gains. One without anomalies is a failure."""
     rng = Random(seed)
     with warnings.catch_warnings(), redirect_stderr(io.StringIO()):
         warnings.simplefilter("ignore")  # drawn settings are often unwise
@@ -184,7 +184,6 @@ def check_seed(seed, folder, max_workers=512):
             recording = first_steps if name.endswith("first steps") else cycle
             if (fraction := measure_gain(recording, plan.scenario, changes)) > TOLERANCE:
                 gains.append(Gain(name, round(fraction, 4), explain_gain(recording, plan.scenario, changes)))
-        assert all(gain.anomalies for gain in gains), gains
         return gains
 
 
@@ -199,6 +198,7 @@ def main():
         with TemporaryDirectory() as folder:
             try:
                 gains = check_seed(seed, Path(folder), arguments.max_workers)
+                assert all(gain.anomalies for gain in gains), gains
                 outcomes.update([f"{one.condition}: {'+'.join(one.anomalies)}" for one in gains] or ["no gain"])
                 print(f"seed {seed}: {gains or 'no gain'}", flush=True)
             except Exception as error:  # a long run reports all its failures

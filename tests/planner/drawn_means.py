@@ -1,7 +1,7 @@
 """Compare a plan's mean step under stragglers and varying links with a simulation of all steps of a long run.
 
-``python -m tests.planner.drawn_means 0 200`` checks the seeds from 0 to 199, and prints how often the stated uncertainty
-covers the difference.
+``python -m tests.planner.drawn_means 0 200`` checks the seeds from 0 to 199, and prints how often the stated
+uncertainty covers the difference.
 """
 
 import argparse

@@ -289,3 +289,43 @@ def test_a_named_limit_is_in_use_and_explains_the_step(name):
         if found.limit == "bandwidth":
             faster = replay(recording, override(conditions, {"network.speed": 1e6, "network.window": "1TB"}))
             assert 1 - faster.seconds / replayed.seconds >= found.shares["bandwidth"] - 1e-3
+
+
+def describe_sites(*rates):
+    return build_conditions({"topology": "sites", "site_size": 1, "latency": 0, "bandwidths": rates}, len(rates))
+
+
+def test_a_site_has_only_the_share_that_lifting_it_saves():
+    found = find([(all_reduce(3 * MB),)], describe_sites(11e6, 12e6, 10e6))
+    assert found.to_dict()["own_share"] == pytest.approx(1 - 10 / 11, abs=1e-3)
+    assert "site 3 (10Mbit/s in network.bandwidths), 9% of the step, and 100% together with" in found.describe()
+    assert "together" not in find([(all_reduce(3 * MB),)], describe_sites(1e9, 1e9, 10e6)).describe()
+
+
+def test_a_file_names_its_slow_link(tmp_path):
+    rates = {"a": "1Gbit/s", "b": "10Mbit/s", "c": "1Gbit/s"}
+    links = ", ".join(f"{{from: {host}, to: hub, bandwidth: {rate}, latency: 0}}" for host, rate in rates.items())
+    (tmp_path / "network.yaml").write_text(f"hosts: [a, b, c]\nswitches: [hub]\nlinks: [{links}]\n")
+    conditions = build_conditions({"topology": "file", "path": str(tmp_path / "network.yaml")}, 3)
+    found = find([(all_reduce(3 * MB),)], conditions)
+    assert found.link_text == "b->hub, hub->b (10Mbit/s in topology file)"
+    assert (found.own_share, found.size) == (pytest.approx(0.99, abs=1e-3), 8 * MB)
+
+
+def test_a_matrix_of_regions_names_its_slow_link():
+    rates = [[None, 1e9, 1e9], [1e9, None, 1e7], [1e9, 1e9, None]]
+    network = {"topology": "wan", "regions": {"us": 1, "eu": 1, "asia": 1}, "bandwidths": rates, "local_latency": 0}
+    found = find([(all_reduce(3 * MB),)], build_conditions({**network, "latency": 1e-6}, 3))
+    assert found.link_text == "eu->asia (10Mbit/s in network.bandwidths)"
+    assert found.own_share == pytest.approx(0.99, abs=1e-3)
+
+
+def test_a_search_with_stragglers_replays_the_steps_that_it_can_afford(replays, monkeypatch):
+    conditions = build_conditions({"bandwidth": 8 * MB}, compute={"stragglers": {"name": "lognormal", "sigma": 1.0}})
+    steps = 100 * [(compute(0.1), all_reduce(MB))]
+    whole = find(steps, conditions)
+    assert max(replays[1:]) > 10
+    replays.clear()
+    monkeypatch.setattr(bottleneck_search, "_REPLAY_BUDGET", replay(open_recording(steps), conditions).work / 10)
+    assert find(steps, conditions).shares == pytest.approx(whole.shares, abs=0.02)
+    assert max(replays[1:]) <= 10
