@@ -46,11 +46,12 @@ def test_hidden_communication_raises_the_high_estimate() -> None:
     assert estimate.step_range[1] - estimate.step_seconds == pytest.approx(extra)
 
 
-def build_estimate(step, compute, hidden=0.0, optimizer=0.0, batch=1, **settings):
+def build_estimate(step, compute, hidden=0.0, optimizer=0.0, batch=1, error=0.0, **settings):
     (scenario,) = build_plan_scenarios("llama3-8b", settings, {}).values()
     split = {"compute_seconds": compute, "hidden_comm_seconds": hidden, "exposed_comm_seconds": step - compute}
     busy = {"forward": compute - optimizer, "optimizer": optimizer}
-    return SimpleNamespace(scenario=scenario, step_seconds=step, split=split, busy=busy, global_batch=batch)
+    times = {"step_seconds": step, "step_error": error, "split": split, "busy": busy}
+    return SimpleNamespace(scenario=scenario, global_batch=batch, **times)
 
 
 @pytest.mark.parametrize(
@@ -78,3 +79,9 @@ def test_a_tie_allows_for_slower_transfers_and_half_of_the_optimizers_time(step,
 def test_without_stages_only_the_compute_time_is_critical() -> None:
     estimate = plan_teacher(mesh={"replicas": 2, "shards": 1}, compute={"mfu": 0.4, "speeds": {1: 0.25}})
     assert count_critical_seconds(estimate) == estimate.split["compute_seconds"] > sum(estimate.busy.values())
+
+
+@pytest.mark.parametrize(("errors", "is_tied"), [((0, 0), False), ((3, 0), True), ((0, 3), True)])
+def test_a_tie_allows_for_the_sampling_error_of_either_step(errors, is_tied):
+    leader, other = (build_estimate(step, step, error=error) for step, error in zip((20, 22), errors, strict=True))
+    assert could_tie(leader, other) == is_tied
