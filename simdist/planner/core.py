@@ -281,9 +281,8 @@ class RunEstimate:
     @cached_property
     def utilisation(self) -> float:
         """The fraction of step time that workers spend in the model's forward and backward passes."""
-        useful = (
-            self.recorded_steps.sum_useful_seconds(build_compute(self.scenario), self.scenario.mesh.shape) / self.steps
-        )
+        model = build_compute(self.scenario, is_mean=self.recorded_steps.is_cycle)
+        useful = self.recorded_steps.sum_useful_seconds(model, self.scenario.mesh.shape) / self.steps
         return useful / self.step_seconds if self.step_seconds else 0.0
 
     def _count_ops(self) -> Iterator[tuple[Op, int]]:

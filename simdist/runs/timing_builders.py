@@ -90,8 +90,11 @@ def build_link_traffic(
     return LinkTraffic(timed.network, network, mesh.sizes, key, shared)
 
 
-def build_compute(timed: HasTimingConfig) -> ComputeModel:
+def build_compute(timed: HasTimingConfig, is_mean: bool = False) -> ComputeModel:
     """Return the model of the workers' compute time.
+
+    Args:
+        is_mean: whether every step has the stragglers' mean slowdown, for a few steps that stand for a long run.
 
     Raises:
         InputError: if a profile or straggler trace is unreadable or does not match the workers.
@@ -102,7 +105,11 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
         for group in compute.groups
     }
     by_worker = tuple(map(models.__getitem__, compute.list_worker_groups()))
-    return replace(_build_device_model(compute, timed), by_worker=by_worker)
+    model = replace(_build_device_model(compute, timed), by_worker=by_worker)
+    if not is_mean or compute.stragglers is None:
+        return model
+    factor = compute.stragglers.average_factors(timed.workers)
+    return replace(model, slowness=tuple(factor * one for one in model.slowness), stragglers=None)
 
 
 def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> ComputeModel:

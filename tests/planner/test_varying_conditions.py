@@ -32,6 +32,23 @@ def test_a_plan_and_its_retiming_state_the_uncertainty_of_their_mean(tmp_path):
     assert retimed.summary["simulated_seconds"] == pytest.approx(estimate.step_seconds)
 
 
+@pytest.mark.parametrize(
+    ("stragglers", "factor"),
+    [
+        ({"name": "occasional", "probability": 0.25, "factor": 5}, 2),
+        ({"name": "lognormal", "sigma": 1}, 1),
+        ({"name": "trace"}, 1 + 8 / (2 * 10)),
+    ],
+)
+def test_useful_compute_has_the_mean_slowdown(stragglers, factor, tmp_path):
+    (tmp_path / "slow.csv").write_text("step,worker,slowness\n1,0,9\n10,1,1\n")
+    path = {"path": str(tmp_path / "slow.csv")} if stragglers["name"] == "trace" else {}
+    steady = configure_pair(1.0)  # so slow that few draws suffice
+    before = plan_default(steady)
+    after = plan_default(override(steady, {"compute.stragglers": {**stragglers, **path}}))
+    assert after.utilisation * after.step_seconds == pytest.approx(factor * before.utilisation * before.step_seconds)
+
+
 def test_a_plan_names_the_conditions_that_it_leaves_out(tmp_path):
     trace = write_trace(tmp_path / "rates.csv", [(0.0, 1), (500.0, 0.1)])
     notes = " ".join(plan_default(override(configure_pair(1e9), {**trace, **DISTANT_OUTAGE})).notes)

@@ -140,7 +140,8 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
     def seconds(under: Conditions) -> float:
         return cache.replay(recording, under, shortcuts=True).step_seconds
 
-    useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
+    compute = build_compute(scenario, is_mean=recording.is_cycle)
+    useful = useful_seconds(program, compute, checkpointed=checkpointed) / max(1, len(program))
     return _analyze_run(scenario, useful, seconds, BottleneckFinder(recording))
 
 
@@ -161,7 +162,7 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
             "at each bandwidth; use `simdist retime`, or launch a shorter run"
         )
     _check_launch_size(run, times, scenario)
-    useful = times.useful_seconds(build_compute(scenario), checkpointed)
+    useful = times.useful_seconds(build_compute(scenario, times.recording.is_cycle), checkpointed)
     if run.launched and not useful:
         raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
     finder = BottleneckFinder(times.recording, run.summary, times.simulated_steps)
@@ -174,7 +175,8 @@ def _analyze_repeated_run(scenario: Conditions, run: Run) -> UtilizationCurve:
         raise InputError("its link rates vary over time, so its recorded steps do not stand for the others")
     if run.summary["repetition"]["sampled"]:
         raise InputError("its steps do not repeat, so a search would simulate a long sample at each bandwidth")
-    steps, compute = read_repeated_steps(run.path, scenario, run.summary), build_compute(scenario)
+    steps = read_repeated_steps(run.path, scenario, run.summary)
+    compute = build_compute(scenario, is_mean=True)
     recorded = run.summary["steps"] - steps.repetition.added_steps
     if isinstance(log := steps.recording.stored, EventLog):
         times = EventStepTimes(log, recorded, exact=True)

@@ -12,6 +12,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
+from statistics import fmean
 from typing import Annotated, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
@@ -86,6 +87,10 @@ class Stragglers(Settings, ABC):
         """Return messages about the parts of an input file that are ignored."""
         return ()
 
+    def average_factors(self, workers: int) -> float:
+        """Return the mean slowdown factor over workers and steps."""
+        return fmean(map(fmean, map(self.slowness(workers), range(1, _SURVEYED_STEPS + 1))))
+
     def survey(self, workers: int) -> Survey:
         """Return the steps from which a plan draws its stragglers."""
         at = self.slowness(workers)
@@ -127,6 +132,9 @@ class Lognormal(Stragglers):
 
         return at
 
+    def average_factors(self, workers: int) -> float:
+        return 1.0
+
 
 def _check_factor(value: float) -> float:
     if not 1 <= value < math.inf:
@@ -159,6 +167,9 @@ class Occasional(Stragglers):
             return tuple(np.where(slow, self.factor, 1.0).tolist())
 
         return at
+
+    def average_factors(self, workers: int) -> float:
+        return 1 + self.probability * (self.factor - 1)
 
     def survey(self, workers: int) -> Survey:
         least = _SURVEYED_STRAGGLERS / (_SURVEYED_STEPS * workers) if self.probability else 0.0
@@ -196,6 +207,11 @@ class StragglerTrace(Stragglers):
             return tuple(in_step.get(worker, 1.0) for worker in range(workers))
 
         return at
+
+    def average_factors(self, workers: int) -> float:
+        recorded = self._read_steps(workers)
+        excess = math.fsum(factor - 1 for in_step in recorded.values() for factor in in_step.values())
+        return 1 + excess / (workers * max(recorded))
 
     def survey(self, workers: int) -> Survey:
         recorded = self._read_steps(workers)
