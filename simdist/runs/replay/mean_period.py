@@ -108,11 +108,11 @@ class _Sampler:
         survey = conditions.compute.stragglers and conditions.compute.stragglers.survey(conditions.workers)
         self._survey = survey if survey and survey.severities.any() else None
         self._state = _settle(recording, replace_conditions(conditions, network.nominal, None), self._options)
-        self._base = average_periods(self._state, self._steps)
+        self._steady = average_periods(self._state, self._steps)
 
     def estimate_mean(self) -> Replay:
         if not (self._survey or self._varies):
-            return SteadyReplay(self._state, self._base)
+            return SteadyReplay(self._state, self._steady)
         given = self._options.sample
         budget = self._options.budget
         periods = 1
@@ -175,7 +175,7 @@ class _Sampler:
         network = self._network.shift((0.5 + number * _LINK_STRIDE) % 1)
         calm = self._simulate(network, None, periods) if self._varies else nominal._replace(work=0.0)
         paced = self._state.seconds * calm.paced / nominal.paced
-        draw = calm._replace(times=set_pace(self._base + calm.times - nominal.times, paced[0]), paced=paced, lead=0.0)
+        draw = calm._replace(times=set_pace(self._steady + calm.times - nominal.times, paced[0]), paced=paced, lead=0.0)
         if not self._survey:
             return draw
         fraction = (0.5 + number * _STRAGGLER_STRIDE) % 1
