@@ -49,8 +49,7 @@ OVERLAPS = [
 #: explained in docs/time_details.md, under "Counterintuitive results".
 ANOMALIES = {
     "channels": {"compute.contention": 0},
-    "algorithm": {"network.collectives": "nccl(algorithm=ring)"},
-    "order": {"overlap": {"policy": "none"}},
+    "selection": {"network.collectives": "nccl(algorithm=ring,protocol=simple)"},
 }
 
 
@@ -159,6 +158,8 @@ def measure_gain(recording, scenario, changes):
 
 def explain_gain(recording, scenario, changes):
     """Return the fewest anomalies, tried singly and then together, without which ``changes`` save no time."""
+    if not scenario.network.collectives.startswith("nccl"):  # both anomalies are NCCL's
+        return ()
     for names in [*zip(ANOMALIES), tuple(ANOMALIES)]:
         without = {key: value for name in names for key, value in ANOMALIES[name].items()}
         if measure_gain(recording, override(scenario, without), changes) <= TOLERANCE:

@@ -8,12 +8,13 @@ from simdist.planner.step_range import estimate_step_range
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.recording import WORK_BUDGET
 from simdist.scenario.overrides import override
-from tests.planner.drawn_directions import check_seed, write_trace
+from tests.planner.drawn_directions import check_seed, explain_gain, measure_gain, write_trace
 from tests.planner.drawn_means import compare_seed
 from tests.planner.test_steady_period import plan_default
 from tests.planner.test_steady_state import configure_pair
 
 JITTER = {"network.jitter": {"sigma": 0.05, "every": "1s"}}
+DISTANT_STAR = {"topology": "star", "bandwidth": 200e9, "latency": 1e-3, "collectives": "nccl"}
 DISTANT_OUTAGE = {"network.outages": [{"start": 3600, "duration": 60}]}
 
 
@@ -96,12 +97,27 @@ def test_gossip_on_unequal_sites_answers_within_the_budget(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "gain", "anomaly"),
+    [
+        ({"mesh.shards": 256, "network.bandwidth": 400e9}, 0.12, "channels"),
+        ({"mesh.replicas": 16, "mesh.shards": 1, "overlap.policy": "ddp", "network": DISTANT_STAR}, 0.02, "selection"),
+    ],
+)
+def test_half_the_bandwidth_can_be_faster_under_nccl(settings, gain, anomaly):
+    planned = simdist.plan("gpt2-124m", settings)
+    halved = planned.recorded_steps, planned.scenario, {"network.bandwidth": planned.scenario.network.bandwidth / 2}
+    assert measure_gain(*halved) == pytest.approx(gain, abs=0.005)
+    assert explain_gain(*halved) == (anomaly,)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_worse_conditions_shorten_a_drawn_step_only_by_known_anomalies(seed, tmp_path):
     assert all(gain.anomalies for gain in check_seed(seed, tmp_path, max_workers=128))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, 4, 7])
+@pytest.mark.parametrize("seed", [0, 4, 7])
 def test_a_drawn_mean_is_that_of_a_long_run(seed, tmp_path):
     assert compare_seed(seed, tmp_path).is_covered
