@@ -6,12 +6,15 @@ from dataclasses import replace
 
 from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.network.network import Network
-from simdist.scenario.method_profiles import apply_profile
-from simdist.scenario.timing_config import HasTimingConfig
+from simdist.network.relaxed_network import PrebuiltTopology
+from simdist.network.topology import Topology
+from simdist.scenario.method_profiles import ProfiledConditions, apply_profile, find_work
+from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.timing.compute.codec_profiles import load_codec_times
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
+from simdist.timing.compute.stragglers import Stragglers
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.repeating_simulator import RepeatingSimulator
@@ -64,6 +67,18 @@ def build_step_simulator(
     )
 
 
+def replace_conditions(
+    timed: HasTimingConfig, network: Network | Topology, stragglers: Stragglers | None
+) -> Conditions:
+    """Return timing settings with another network and other stragglers, neither of which is validated."""
+    if isinstance(network, Network):
+        network = PrebuiltTopology.model_construct(built=network, collectives=timed.network.collectives)
+    compute = timed.compute.model_copy(update={"stragglers": stragglers})
+    return ProfiledConditions.model_construct(
+        mesh=timed.mesh, network=network, compute=compute, overlap=timed.overlap, work=find_work(timed)
+    )
+
+
 def describe_routing(timed: HasTimingConfig) -> object:
     """Return a value that is equal for settings that can use the same :class:`SharedResults`.
 
@@ -86,8 +101,11 @@ def build_link_traffic(
     return LinkTraffic(timed.network, network, mesh.sizes, key, shared)
 
 
-def build_compute(timed: HasTimingConfig) -> ComputeModel:
+def build_compute(timed: HasTimingConfig, is_mean: bool = False) -> ComputeModel:
     """Return the model of the workers' compute time.
+
+    Args:
+        is_mean: whether every step has the stragglers' mean slowdown, for a few steps that stand for a long run.
 
     Raises:
         InputError: if a profile or straggler trace is unreadable or does not match the workers.
@@ -98,7 +116,11 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
         for group in compute.groups
     }
     by_worker = tuple(map(models.__getitem__, compute.list_worker_groups()))
-    return replace(_build_device_model(compute, timed), by_worker=by_worker)
+    model = replace(_build_device_model(compute, timed), by_worker=by_worker)
+    if not is_mean or compute.stragglers is None:
+        return model
+    factor = compute.stragglers.average_factors(timed.workers)
+    return replace(model, slowness=tuple(factor * one for one in model.slowness), stragglers=None)
 
 
 def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> ComputeModel:

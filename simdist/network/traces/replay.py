@@ -35,6 +35,7 @@ class _TraceVariation(Variation):
         series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
+        self.span = self._period or self._times[-1]
         self._count = len(links)
         self._links: list[list[int]] = []
         # Per series, the divisor that converts values to factors: the nominal bandwidths, or one.
@@ -54,11 +55,22 @@ class _TraceVariation(Variation):
         for one, divisor in zip(series, self._divisors, strict=True):
             _check_unit(path, one, divisor)
 
+    @property
+    def nominal(self) -> Floats:
+        return self._spread([max(one.values) for one in self._series])
+
+    def shift(self, fraction: float) -> Variation | None:
+        return super().shift(fraction) if any(min(one.values) < max(one.values) for one in self._series) else None
+
     def factors(self, now: float) -> Floats:
         time = self._times[self._change_index(now)]
+        return self._spread([one.values[bisect_right(one.times, time) - 1] for one in self._series])
+
+    def _spread(self, values: Sequence[float]) -> Floats:
+        """Return the factor of each link, given a value of each series."""
         factors = np.ones(self._count)
-        for one, links, divisor in zip(self._series, self._links, self._divisors, strict=True):
-            factors[links] = one.values[bisect_right(one.times, time) - 1] / divisor
+        for value, links, divisor in zip(values, self._links, self._divisors, strict=True):
+            factors[links] = value / divisor
         return factors
 
     def next_change(self, now: float) -> float:
