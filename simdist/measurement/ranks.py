@@ -18,8 +18,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
+from torch._C._distributed_c10d import HashStore, PrefixStore, Store
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.rendezvous import rendezvous
 
 from simdist.errors import InputError, RunError, join_first
 from simdist.machine.limits import count_cores
@@ -64,7 +65,7 @@ class Placement(NamedTuple):
 def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping[str, Window], out: Path) -> None:
     """Time the links, and each method's computation and job. Only rank 0's ``windows`` and ``out`` are used."""
     device = select_device(next(iter(methods.values()))).type
-    store, _, _ = next(dist.rendezvous(place.address, place.rank, place.ranks, timeout=_TIMEOUT))
+    store, _, _ = next(rendezvous(place.address, place.rank, place.ranks, timeout=_TIMEOUT))
     ranks_per_host = place.ranks_per_host or count_ranks_per_host(_gather_hosts(store, place))
     backend = "gloo"
     if device == "cuda":
@@ -150,7 +151,7 @@ def _fail_together(scenario: Scenario, place: str) -> Iterator[None]:
         raise InputError(problem)
 
 
-def _gather_hosts(store: dist.Store, place: Placement) -> list[str]:
+def _gather_hosts(store: Store, place: Placement) -> list[str]:
     """Return each rank's host. The backend depends on them, so there is no process group yet."""
     store.set(f"simdist/host/{place.rank}", platform.node())
     return [store.get(f"simdist/host/{rank}").decode() for rank in range(place.ranks)]
@@ -171,9 +172,9 @@ def count_ranks_per_host(hosts: Sequence[str]) -> int:
     return sizes[0]
 
 
-def _connect(backend: str, store: dist.Store, place: Placement) -> None:
+def _connect(backend: str, store: Store, place: Placement) -> None:
     try:
-        own = dist.PrefixStore("default_pg", store)
+        own = PrefixStore("default_pg", store)
         dist.init_process_group(backend, timeout=_TIMEOUT, world_size=place.ranks, rank=place.rank, store=own)
     except RuntimeError as error:
         variable = f"{backend.upper()}_SOCKET_IFNAME"

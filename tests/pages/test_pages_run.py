@@ -98,9 +98,8 @@ def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp
         return
     if key_of(block) == "at_size":
         sweep = tmp_path / "sized_sweep.yaml"
-        sweep.write_text(
-            f"base: {{workload: {{name: teacher}}, optimizer: {{name: sgd, lr: 1}}}}\nover: {{seed: [0, 1]}}\n{block.text}"
-        )
+        start = "base: {workload: {name: teacher}, optimizer: {name: sgd, lr: 1}}\nover: {seed: [0, 1]}\n"
+        sweep.write_text(start + block.text)
         status, _, errors = call("check", sweep)
         assert status == 0, errors
         return

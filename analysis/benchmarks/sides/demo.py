@@ -5,13 +5,12 @@ from __future__ import annotations
 import compileall
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-
-import psutil
 
 from analysis.benchmarks.sides.releases import prepare_tree
 
@@ -22,10 +21,12 @@ INTERVAL = 1.0
 def measure_memory(pid: int) -> int:
     """Return the bytes that a process and its descendants hold, with each shared page counted once."""
     total = 0
-    root = psutil.Process(pid)
-    for process in (root, *root.children(recursive=True)):
-        with suppress(psutil.NoSuchProcess):
-            total += process.memory_full_info().pss
+    with suppress(OSError):  # the process has ended
+        sizes = re.findall(r"^Pss: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text("ascii"), re.MULTILINE)
+        total += 1024 * sum(map(int, sizes))
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):
+                total += sum(measure_memory(int(child)) for child in (thread / "children").read_text("ascii").split())
     return total
 
 

@@ -155,7 +155,7 @@ def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monke
     monkeypatch.setattr(link_map._LinkMapper, "_simulate", lambda *args: np.ones(1))
     monkeypatch.setattr(link_map.RunSimulator, "count_work", lambda self, runs: len(runs))
     monkeypatch.setattr(link_map, "MAX_WORK", 400)
-    add_link_map(comparison)
+    link_map.map_links(comparison)
     # Four runs are sure of 40 simulations each, which leaves 120 more for the two seeds of one method.
     assert limits == [160, 40]
 
