@@ -42,9 +42,9 @@ from simdist.results.summary_tables.scaling import build_scaling_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
-from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 from simdist.studies.comparison import build_comparison, note_partial_settings
+from simdist.studies.report_cache import load_utilization
 
 #: Tables printed by ``--verbose``.
 VERBOSE_TABLES = ("winners", "assumptions", "baseline", "methods", "bottlenecks", "bandwidth_needed")
@@ -101,7 +101,7 @@ def report_command(
     comparison = build_comparison(paths, target, split_keys(group_by), trusted, retime=retime, explained=True)
     comparison = _limit_time(note_partial_settings(comparison, parse_set(changes)), limit)
     folder = choose_report_folder(paths, out)
-    tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
+    tabulate = partial(load_utilization, comparison, parse_set(changes))
     if figures is not None:
         wanted = [name.strip() for name in figures.split(",")]
         if changes and "computing_vs_bandwidth" not in wanted:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,8 @@ def _run_and_report(
         }
     if not (retime or report):
         return result
+    if report and options.parallel and (embedded := sys.modules.get("simdist.ray.embedded")):
+        embedded.stop_embedded()  # its idle processes would add to the memory of the report
     # For a URL, the copy above held only the metadata of runs that had already finished.
     with open_results(out, print_notice) as place, show_progress_bars(not options.quiet):
         for point in runner.match_renamed(points, sweep, place.local_folder).values():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, get_type_hints
 
 import numpy as np
@@ -12,15 +13,18 @@ from pydantic import ConfigDict, TypeAdapter
 
 from simdist.errors import InputError
 from simdist.planner.cache_entries import build_key, is_caching, parse_steps, read_entry, serialize_steps, write_entry
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.link_map import LinkMap, MethodTimes
 from simdist.results.compare.link_surface import Patch
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.run_reader import Run
+from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.inputs import names_outside_inputs, read_shown_config
 from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.timing_config import Conditions
 
 T = TypeVar("T")
@@ -129,6 +133,20 @@ def _parse_second_size(data: dict[str, Any]) -> RealSizeComparison:
     values = {name: adapter.validate_json(data["fields"][name])[0] for name, adapter in _adapt_fields().items()}
     surfaces = {label: _parse_patches(own) for label, own in data["surfaces"].items()}
     return RealSizeComparison(**values, surfaces=surfaces)
+
+
+def load_utilization(comparison: Comparison, changes: Mapping[str, Any]) -> UtilizationTable:
+    """Return the comparison's utilization table, from the cache unless ``changes`` may name files or code."""
+    tabulate = partial(tabulate_method_utilization, comparison, changes)
+    if changes:
+        return tabulate()
+    adapter = TypeAdapter(tuple[UtilizationTable], config=_WITH_INFINITY)
+    kind = CachedKind(
+        "utilization",
+        lambda table: {"table": adapter.dump_json((table,)).decode()},
+        lambda data: adapter.validate_json(data["table"])[0],
+    )
+    return load_or_compute(kind, comparison.first_runs.values(), [*comparison.first_runs], tabulate)
 
 
 _WITH_INFINITY = ConfigDict(ser_json_inf_nan="constants")

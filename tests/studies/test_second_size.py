@@ -6,7 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import numpy as np
 import pytest
@@ -26,7 +26,7 @@ from simdist.results.reporting import html_report
 from simdist.results.reporting.explorer_data import build_link_data, build_size_data
 from simdist.results.reporting.headline import state_conclusion
 from simdist.studies import comparison as building
-from simdist.studies import real_size
+from simdist.studies import real_size, report_cache
 from simdist.studies.comparison import build_comparison
 from simdist.studies.report_cache import CachedKind, load_or_compute
 from tests.results.reporting import test_browser
@@ -151,6 +151,16 @@ def test_a_repeated_comparison_comes_from_the_cache(folder, comparison, monkeypa
         monkeypatch.setattr(module, name, lambda *_, name=name, **__: pytest.fail(f"{name} was called again"))
     with caching_recordings():
         assert describe(build_comparison([folder], explained=True)) == describe(comparison)
+
+
+def test_a_repeated_utilization_table_comes_from_the_cache(comparison, monkeypatch):
+    with caching_recordings():
+        first = report_cache.load_utilization(comparison, {})
+        monkeypatch.setattr(report_cache, "tabulate_method_utilization", lambda *_: "simulated")
+        second = report_cache.load_utilization(comparison, {})
+        assert len(second.rows) == 2
+        assert json.dumps(asdict(second)) == json.dumps(asdict(first))
+        assert report_cache.load_utilization(comparison, {"overlap.policy": "fsdp"}) == "simulated"
 
 
 def test_a_cached_result_belongs_to_its_runs_settings_and_inputs(folder, cache):
