@@ -37,7 +37,8 @@ def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
 
 
 def _selects_sgd(value: Any) -> bool:
-    return isinstance(value, Mapping) and value.get("name") == SGD.model_fields["name"].default
+    # Stored runs have an AdamW under this name, with its ``betas``, where SGD was not yet accepted.
+    return isinstance(value, Mapping) and value.get("name") == SGD.model_fields["name"].default and "betas" not in value
 
 
 def _accept_sgd(value: Any, validate_adamw: ValidatorFunctionWrapHandler) -> Any:

@@ -23,11 +23,9 @@ from simdist.studies.validation import check_study
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")
-#: without the sections on published losses, mismatch and bytes, which have other sources
-PAGE = "".join(
-    (ROOT / "docs" / "findings" / f"{name}.md").read_text("utf-8").partition("## Geometric mismatch")[0]
-    for name in ("optimizers", "orth_dion")
-)
+ORTH_DION = (ROOT / "docs/findings/orth_dion.md").read_text("utf-8").split("## Against Dion on small models")[1]
+#: without the sections on published runs and mismatch, which have other sources
+PAGE = (ROOT / "docs/findings/optimizers.md").read_text("utf-8") + ORTH_DION.partition("## Geometric mismatch")[0]
 
 
 @pytest.mark.slow

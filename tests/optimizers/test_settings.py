@@ -8,11 +8,19 @@ from simdist.optimizers.config import OPTIMIZER
 
 @pytest.mark.parametrize(
     ("name", "auxiliary"),
-    [("muon", "lion"), ("grouped_adamw", "sgd"), ("frugal", "sgd"), ("adadion_v3", "sgd"), ("torch.optim:SGD", "sgd")],
+    [("muon", "lion"), ("grouped_adamw", "lion"), ("frugal", "sgd"), ("torch.optim:SGD", "sgd")],
 )
 def test_an_unsupported_auxiliary_optimizer_warns(name, auxiliary):
     with pytest.warns(UserWarning, match=f"'{auxiliary}'.*AdamW"):
         rule = OPTIMIZER.instantiate({"name": name, "lr": 0.1, "auxiliary": {"name": auxiliary, "lr": 0.1}})
+    assert type(rule.auxiliary) is AdamW
+
+
+@pytest.mark.parametrize("name", ["grouped_adamw", "adadion_v3"])
+def test_a_stored_adamw_under_the_name_of_sgd_stays_adamw(name):
+    stored = AdamW(lr=0.1).model_dump() | {"name": "sgd"}
+    with pytest.warns(UserWarning, match="'sgd'.*AdamW"):
+        rule = OPTIMIZER.instantiate({"name": name, "lr": 0.1, "auxiliary": stored})
     assert type(rule.auxiliary) is AdamW
 
 
