@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -48,12 +49,17 @@ def sweep_command(
         InputError: if a setting is invalid, the folder holds other results, or a cluster or tracker is unavailable.
         RunError: if any run failed.
     """
-    with use_cluster(options.ray_address, options.parallel):
-        return _run_and_report(sweep, out, options, retime, report)
+    with ExitStack() as connection:
+        return _run_and_report(sweep, out, options, retime, report, connection)
 
 
 def _run_and_report(
-    sweep: Sweep, out: str | None, options: SweepOptions, retime: Mapping[str, list[Any]], report: bool
+    sweep: Sweep,
+    out: str | None,
+    options: SweepOptions,
+    retime: Mapping[str, list[Any]],
+    report: bool,
+    connection: ExitStack,
 ) -> dict[str, Any]:
     points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
@@ -62,6 +68,8 @@ def _run_and_report(
         build_cluster(sweep.at_size)  # fail before training
     out = out if out is not None else str(Path("runs") / sweep.name)
     with open_output(out, "sweep", print_notice) as place:
+        # An invalid output fails at once, whereas connecting can take minutes.
+        connection.enter_context(use_cluster(options.ray_address, options.parallel))
         with (
             open_launcher(scenarios, options.parallel, options.ray_address, publish=place.publish) as carry_out,
             SweepProgress(not options.quiet, apart=options.as_json) as board,

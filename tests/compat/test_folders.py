@@ -94,6 +94,7 @@ each_folder = pytest.mark.parametrize(("release", "kind"), [mark_folder(*folder)
 
 @each_folder
 @pytest.mark.usefixtures("cli")
+@pytest.mark.filterwarnings("ignore:compute.profile. measured on a CPU")  # the stored plans simulate a GPU
 def test_load_and_retime(release, kind):
     loaded = simdist.load(kind)
     for run in [loaded] if isinstance(loaded, simdist.Run) else loaded:
