@@ -64,11 +64,14 @@ class EventStepTimes:
         self._after = 0
         self._period = 1
         self._attempts: list[range] = []
+        #: Whether the last steps differ from those that stand for them, as when a pipeline drains.
+        self._drains = False
         if not (exact or self.recording.is_cycle):
             self._plan_search(1, steps, SIMULATED_REQUESTS)  # the first step may set up state
             margin = stages  # the steps at both ends that may differ, as when a pipeline fills and drains
             while (stages > 1 or launched) and not self._attempts and 4 * margin <= steps:
                 self._plan_search(margin, steps - margin, 0)
+                self._drains = True
                 margin *= 2
         self.simulated_steps = self._after + self._period * self._attempts[-1].stop if self._attempts else steps
 
@@ -125,8 +128,10 @@ class EventStepTimes:
                 / model.workers
                 for worker, (waves, slowness) in enumerate(zip(issued, model.slowness_at_step(step), strict=True))
             )
-            for step, issued in enumerate(self._issued[: self.simulated_steps], 1)
+            for step, issued in enumerate(self._issued[: None if self._drains else self.simulated_steps], 1)
         ]
+        if self._drains:
+            return math.fsum(by_step) / max(1, self._steps)
         return math.fsum(self._extend(np.array(by_step), *self._attempts[-1:])) / max(1, self._steps)
 
     def step_seconds(self, conditions: HasTimingConfig) -> float:
