@@ -105,7 +105,7 @@ class Sharing:
         self.capacities = capacities
         self._variation = variation
         self._names = names
-        #: How often the capacities have been looked up anew.
+        #: The number of times that the capacities have been read from the variation.
         self.changes = 0
         self._cache: dict[tuple[Links, ...], Floats] = {}
         # The capacities in effect during [_since, _until).
