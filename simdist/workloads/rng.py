@@ -40,9 +40,8 @@ def seed_from_key(key: str) -> int:
 # NumPy's type stubs omit get_bit_generator and set_bit_generator.
 _random: Any = np.random
 
-#: Replaces NumPy's global bit generator inside :func:`seed_global_rngs`. Swapping is about 100 times faster than saving
-#: the state.
-_NUMPY = np.random.MT19937()
+#: Unused replacements for NumPy's global bit generator. Swapping is about 100 times faster than saving the state.
+_idle_generators: list[np.random.BitGenerator] = []
 
 
 @contextmanager
@@ -58,7 +57,10 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
     python = random.getstate()
     numpy = _random.get_bit_generator()
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
-    _random.set_bit_generator(np.random.MT19937() if numpy is _NUMPY else _NUMPY)
+    if numpy in _idle_generators:  # interleaved passes end out of order, and leave a replacement in place
+        _idle_generators.remove(numpy)
+    replacement = _idle_generators.pop() if _idle_generators else np.random.MT19937()
+    _random.set_bit_generator(replacement)
     try:
         torch.default_generator.manual_seed(seed)
         if cuda:
@@ -73,6 +75,7 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
         if cuda:
             torch.cuda.set_rng_state_all(cuda)
         _random.set_bit_generator(numpy)
+        _idle_generators.append(replacement)
         random.setstate(python)
 
 

@@ -74,10 +74,25 @@ def test_keys_within_keys_are_their_own() -> None:
         alone = [drawn(), drawn()]
     with seed_global_rngs("outer"):
         first = drawn()
-        with seed_global_rngs("inner"):
+        with seed_global_rngs("inner"), seed_global_rngs("innermost"):
             drawn()
         second = drawn()
     assert [first, second] == alone
+
+
+def test_the_global_state_is_restored_after_contexts_have_ended_out_of_order() -> None:
+    contexts = [seed_global_rngs("first"), seed_global_rngs("second")]
+    original = np.random.get_bit_generator()
+    for context in contexts:
+        context.__enter__()
+    for context in contexts:
+        context.__exit__(None, None, None)
+    before = str(np.random.get_state())  # noqa: NPY002 - as above
+    with seed_global_rngs("outer"), seed_global_rngs("inner"):
+        drawn()
+    after = str(np.random.get_state())  # noqa: NPY002 - as above
+    np.random.set_bit_generator(original)
+    assert after == before
 
 
 DRAWS = [lambda: torch.rand(1), lambda: np.random.rand(), random.random, lambda: None]  # noqa: NPY002 - as above
