@@ -70,10 +70,13 @@ def prepend_network(network: Path | None, changes: list[str] | None, over: list[
     """
     if network is None:
         return changes or []
-    from simdist.scenario.network_file import read_network_file
+    from simdist.machine.terminal import print_notice
+    from simdist.scenario.network_file import describe_unmeasured_links, read_network_file
 
     given = [text.partition("=")[0].strip() for text in (*(changes or []), *(over or []))]
     settings = read_network_file(network, given)
+    if "network.bandwidth" not in given and (note := describe_unmeasured_links(network)):
+        print_notice(note)
     return [*(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()), *(changes or [])]
 
 

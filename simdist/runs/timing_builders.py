@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from simdist.communication.algorithms import Collectives, collectives_named
+from simdist.communication.algorithms.device_match import describe_other_device
 from simdist.network.network import Network
 from simdist.network.relaxed_network import PrebuiltTopology
 from simdist.network.topology import Topology
@@ -29,14 +30,12 @@ def build_collectives(timed: HasTimingConfig) -> Collectives:
 
 
 def review_backend(timed: HasTimingConfig) -> list[str]:
-    """Return a note if GPUs are timed with the collectives of a library for CPUs, as after a measurement on CPUs."""
-    if not (build_collectives(timed).is_for_cpus and timed.compute.sheet.kernels and timed.mesh.shape.workers > 1):
+    """Return a note if GPUs are timed with another device's collectives, as after a measurement on that device."""
+    compute = timed.compute
+    if not compute.sheet.kernels or compute.groups or timed.mesh.shape.workers == 1:
         return []
-    note = (
-        f"network.collectives: {timed.network.collectives} is the backend of jobs on CPUs, and can send more than that "
-        f"of {timed.compute.device}; set network.collectives=nccl"
-    )
-    return [note]
+    reason = describe_other_device(build_collectives(timed), compute.device)
+    return [f"network.collectives: {timed.network.collectives} {reason}"] if reason else []
 
 
 def build_step_simulator(

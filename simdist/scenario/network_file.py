@@ -27,7 +27,7 @@ def read_network_file(path: str | os.PathLike[str], replaced: Iterable[str] = ()
     Raises:
         InputError: if the file is unreadable, has another section or no settings, or names code to import.
     """
-    data = parse_yaml(read_text(Path(path), "--network", "YAML file"), str(path))
+    data = _read_yaml(path)
     profile = {}
     if isinstance(data, Mapping) and {"machine", "methods"} <= data.keys():
         profile = {"compute.profile": os.fspath(path)}
@@ -48,3 +48,23 @@ def read_network_file(path: str | os.PathLike[str], replaced: Iterable[str] = ()
     settings = {f"network.{key}": value for key, value in data["network"].items()} | profile
     prefixes = tuple(f"{key}." for key in replaced)
     return {key: value for key, value in settings.items() if not f"{key}.".startswith(prefixes)}
+
+
+def describe_unmeasured_links(path: str | os.PathLike[str]) -> str:
+    """Return a note if a valid file has links, but no measured rate between hosts, or else an empty string."""
+    data = _read_yaml(path)
+    if not (network := data.get("network")):
+        return ""
+    if "bandwidth" not in network:
+        return f"{path} has no measured network.bandwidth, so the links with that rate keep their setting"
+    job = data.get("job")
+    if isinstance(job, Mapping) and job.get("hosts") == 1:
+        return (
+            f"{path} was measured within one host, so its network.bandwidth is no rate between hosts; "
+            "--set network.bandwidth=RATE gives one"
+        )
+    return ""
+
+
+def _read_yaml(path: str | os.PathLike[str]) -> Any:
+    return parse_yaml(read_text(Path(path), "--network", "YAML file"), str(path))

@@ -5,6 +5,7 @@ import json
 import pytest
 
 import simdist
+from simdist.commands.options import prepend_network
 from simdist.errors import InputError, RunError
 from simdist.measurement import ranks, runner
 from simdist.measurement.result_file import write_result
@@ -52,9 +53,17 @@ def test_a_profile_warns_on_another_device(tmp_path, recwarn, engine, measured, 
 
 @pytest.mark.parametrize(
     ("collectives", "device", "shards", "notes"),
-    [("gloo(apart=0s)", "h100", 2, 1), ("gloo", "cpu-core", 2, 0), ("nccl", "h100", 2, 0), ("gloo", "h100", 1, 0)],
+    [
+        ("gloo(apart=0s)", "h100", 2, 1),
+        ("gloo", "cpu-core", 2, 0),
+        ("gloo", "h100", 1, 0),
+        ("nccl", "a100", 2, 0),
+        ("nccl(gpu=a100)", "a100", 2, 0),
+        ("nccl(gpu=a100)", "h100", 2, 1),
+        ("nccl(gpu=h100)", "l40s", 2, 0),
+    ],
 )
-def test_gloo_on_gpus_is_named(collectives, device, shards, notes):
+def test_the_collectives_of_another_device_are_named(collectives, device, shards, notes):
     changes = {"network.collectives": collectives, "compute.device": device, "mesh.shards": shards}
     assert len(review_backend(override(scenario(), changes))) == notes
 
@@ -67,9 +76,31 @@ def test_a_bandwidth_that_no_message_crosses_is_named(call, tmp_path, site_size,
     retimed = retime_run(run.folder, changes).notes
     options = [f"--set={key}={value}" for key, [value] in changes.items()]
     planned = json.loads(call("plan", run.folder, *options, "--json")[1])["notes"]
+    for command, option in (("run", "--set"), ("sweep", "--over")):
+        arguments = [run.folder / "scenario.yaml", option, "network.bandwidth=1e8", "--out", f"new-{command}"]
+        message = call(command, *arguments)[2]
+        assert ("network.bandwidth:" in message) != is_crossed
     for notes in (retimed, planned):
         assert any(note.startswith("network.bandwidth:") for note in notes) != is_crossed
         assert any(note.startswith("network.collectives:") for note in notes)
+
+
+@pytest.mark.parametrize(
+    ("network", "hosts", "given", "notes"),
+    [
+        ({"bandwidth": 1e9}, 2, [], 0),
+        ({"bandwidth": 1e9}, 1, [], 1),
+        ({"bandwidth": 1e9}, 1, ["network.bandwidth=1e8"], 0),
+        ({"bandwidth": 1e9}, None, [], 0),
+        ({"server_bandwidth": 1e12}, None, [], 1),
+        ({}, 1, [], 0),
+    ],
+)
+def test_a_file_without_a_rate_between_hosts_says_so(tmp_path, capsys, network, hosts, given, notes):
+    measured = {"machine": {}, "methods": {}, "job": {"hosts": hosts}} if hosts else {}
+    write_result(tmp_path / "file.yaml", {"network": network, **measured})
+    prepend_network(tmp_path / "file.yaml", given)
+    assert capsys.readouterr().err.count("file.yaml") == notes
 
 
 @pytest.mark.parametrize(("hosts", "expected"), [("aa", 2), ("ab", 1), ("aaabbb", 3), ("abab", None), ("aab", None)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -135,6 +136,8 @@ def run(
                 )
                 has_trained = True
             result = _read_result(folder, place.display(folder))
+    if "network.bandwidth" in fixed:
+        _print_uncrossed_bandwidth([result])
     typer.echo(f"{'Run folder' if has_trained else 'Already finished, nothing to do'}: {place.display(folder)}")
     return _add_retimings(result, out, retime, resolved)
 
@@ -217,7 +220,18 @@ def sweep(
     with _open_source(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         resolved = load_sweep(scenario, overrides, over or [], placement.place_sweep, global_batch)
         execution = SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
-        return sweep_command(resolved, out, execution, retime=networks, report=report)
+        result = sweep_command(resolved, out, execution, retime=networks, report=report)
+    if "network.bandwidth" in parse_set(overrides).keys() | resolved.over.keys():
+        _print_uncrossed_bandwidth([point["summary"] for point in result["points"]])
+    return result
+
+
+def _print_uncrossed_bandwidth(summaries: list[dict[str, Any]]) -> None:
+    from simdist.scenario.link_rates import describe_uncrossed_bandwidth
+
+    # The runs of early releases did not count these bytes.
+    for note in describe_uncrossed_bandwidth(one.get("bottleneck_bytes_per_step", math.inf) for one in summaries):
+        print_notice(note)
 
 
 @app.command(epilog=example("simdist tune scenario.py --over optimizer.lr=0.003,0.01,0.03"))

@@ -59,8 +59,6 @@ class Collectives(Settings, ABC):
     """
 
     name: ClassVar[str]
-    #: Whether this models a library that jobs on GPUs do not use.
-    is_for_cpus: ClassVar[bool] = False
 
     @abstractmethod
     def choose(

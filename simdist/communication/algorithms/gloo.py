@@ -254,7 +254,6 @@ class Gloo(Collectives, OwnerCalls):
     """
 
     name: ClassVar[str] = "gloo"
-    is_for_cpus: ClassVar[bool] = True
 
     apart: Seconds = 0.003
     barrier: bool = False
