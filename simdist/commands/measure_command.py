@@ -91,11 +91,13 @@ def _list_rows(label: str, entry: Mapping[str, Any]) -> Iterator[list[str]]:
     quantities: list[tuple[str, list[Any], Any]] = [
         ("step time", [side["step_seconds"] for side in sides], _format_seconds),
         (f"loss in step {len(sides[0]['losses'])}", [side["losses"][-1] for side in sides], "{:#.5g}".format),
-        ("sent per step", [side["step_bytes"] for side in sides], lambda size: format_size(size, 4)),
+        ("payload per step", [side["step_bytes"] for side in sides], lambda size: format_size(size, 4)),
     ]
     for index, (title, (predicted, measured), show) in enumerate(quantities):
         error = f"{round(predicted / measured - 1, 3) + 0:+.1%}" if measured else ""
         yield ["" if index else label, title, show(predicted), "-" if measured is None else show(measured), error]
+    if headers := entry["measured"].get("header_bytes"):
+        yield ["", "headers per step", "-", format_size(Window(**entry["window"]).summarize(headers), 3), ""]
 
 
 def _describe_job(result: Mapping[str, Any]) -> str:
@@ -115,7 +117,7 @@ def _list_notes(entry: Mapping[str, Any]) -> Iterator[str]:
         yield f"the measured step varies from {spread}; use an idle machine, or more --periods for a surer median"
     if entry["ranks_per_core"] > 1:
         yield f"the profile includes that {entry['ranks_per_core']:.3g} ranks share a core; --profile-only does not"
-        yield "on shared cores, short steps can take twice their prediction; a mesh with a core per rank is a fair test"
+        yield "on shared cores, a prediction is less accurate; a mesh with a core per rank is a fair test"
     if entry["overrides"]:
         overrides = " and ".join(f"{key}={value}" for key, value in entry["overrides"].items())
         yield f"the prediction uses {overrides}, to send when the job does"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -29,11 +29,24 @@ def read_wall_clock(device: str) -> float:
     return time.perf_counter()
 
 
+@contextmanager
+def time_host() -> Iterator[list[float]]:
+    """Yield a list that receives the block's CPU seconds in all threads. Threads that run at once count once."""
+    seconds: list[float] = []
+    cpu = time.process_time()
+    wall = time.perf_counter()
+    yield seconds
+    seconds.append(min(time.process_time() - cpu, time.perf_counter() - wall))
+
+
 class ComputeClock:
     """A clock that stops during collectives. On a CPU, it also stops while another process has the core.
 
     Args:
         is_alone: Whether the other ranks do not exist, so that a collective returns copies of this rank's data.
+
+    Attributes:
+        collectives: the CPU seconds of each collective in the latest step.
     """
 
     def __init__(self, device: str, is_alone: bool) -> None:
@@ -41,6 +54,7 @@ class ComputeClock:
         self._is_alone = is_alone
         self._start = 0.0
         self._seconds: dict[str, float] = {}
+        self.collectives: list[float] = []
 
     @contextmanager
     def time_step(self) -> Iterator[dict[str, float]]:
@@ -51,6 +65,7 @@ class ComputeClock:
                     undo.callback(setattr, dist, name, collective)
                     setattr(dist, name, partial(self._run_untimed, collective, name in _WITH_OUTPUT))
             self._seconds = defaultdict(float)
+            self.collectives = []
             self._start = self._read()
             yield self._seconds
 
@@ -62,9 +77,11 @@ class ComputeClock:
 
     def _run_untimed(self, collective: Callable[..., Any], has_output: bool, /, *args: Any, **kwargs: Any) -> Any:
         before = self._read()
-        work = collective(*args, **kwargs)
-        if work is not None:
-            work.wait()
+        with time_host() as seconds:
+            work = collective(*args, **kwargs)
+            if work is not None:
+                work.wait()
+        self.collectives += seconds
         if self._is_alone and has_output:  # torch's fake backend may leave the output uninitialized
             output, source = (x.detach().view(-1) for x in (*args, *kwargs.values()) if isinstance(x, torch.Tensor))
             own = source.clone()
@@ -72,17 +89,3 @@ class ComputeClock:
                 part.copy_(own[: len(part)])
         self._start += self._read() - before
         return work
-
-
-def combine_ranks(seconds: Sequence[float], pools: Sequence[tuple[Hashable, float]]) -> float:
-    """Return how long the ranks need if each computes for its ``seconds``, and all start together.
-
-    ``pools`` identifies the cores of each rank, with the number of ranks that they can run at a time.
-
-    >>> combine_ranks([3, 2, 2, 1], [("a", 2)] * 4), combine_ranks([3, 2, 2, 1], [("a", 2), ("b", 2)] * 2)
-    (4.0, 3)
-    """
-    busy: dict[Hashable, float] = defaultdict(float)
-    for own, (pool, size) in zip(seconds, pools, strict=True):
-        busy[pool] += own / size
-    return max(*seconds, *busy.values())

@@ -15,7 +15,8 @@ from simdist.calibration.nccl_reader import NcclTable
 from simdist.calibration.result import Calibration, Comparison, round_significant
 from simdist.communication.algorithms.pipelining import Floats
 from simdist.communication.descriptors import CollectiveOp
-from simdist.measurement.compute_clock import read_wall_clock
+from simdist.measurement.compute_clock import read_wall_clock, time_host
+from simdist.measurement.host_time import WarmCost, fit_warm_cost
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -29,44 +30,57 @@ _MIN_ELEMENTS = 256
 _MAX_BYTES = {"cpu": 2**23, "cuda": 2**28}
 #: NVLink can hide the NICs from an all-reduce. gloo's all-gather depends on which rank is late, and distorts a fit.
 _OPERATIONS = {"nccl": ("all_reduce", "all_gather"), "gloo": ("all_reduce",)}
-_REPEATS = 5
+#: Short collectives are repeated more often, as long as that takes about this many seconds.
+_MIN_REPEATS = 5
+_MAX_REPEATS = 41
+_REPEAT_SECONDS = 0.2
 _FIT_ITERATIONS = 12
 
 
-def time_collectives(device: str, ranks_per_host: int) -> list[NcclTable]:
-    """Time collectives within each host and over all ranks. Every rank must call this."""
+def time_collectives(device: str, ranks_per_host: int) -> tuple[list[NcclTable], WarmCost]:
+    """Time collectives within each host and over all ranks, and the CPUs in the latter. Every rank must call this."""
     hosts = dist.get_world_size() // ranks_per_host
     name = torch.cuda.get_device_name() if device == "cuda" else device
     groups = {hosts: dist.group.WORLD}
     if hosts > 1 and ranks_per_host > 1:
         groups = {1: dist.new_subgroups(ranks_per_host)[0], **groups}
-    return [
-        NcclTable(operation, servers, ranks_per_host, name, _time_sizes(operation, group, device))
-        for servers, group in groups.items()
-        for operation in _OPERATIONS[dist.get_backend()]
-    ]
+    tables = []
+    cpu_seconds = {}
+    for servers, group in groups.items():
+        for operation in _OPERATIONS[dist.get_backend()]:
+            seconds, cpu_seconds[operation] = _time_sizes(operation, group, device)
+            tables.append(NcclTable(operation, servers, ranks_per_host, name, seconds))
+    return tables, fit_warm_cost(cpu_seconds["all_reduce"], dist.get_world_size())
 
 
-def _time_sizes(operation: str, group: Any, device: str) -> dict[int, float]:
+def _time_sizes(operation: str, group: Any, device: str) -> tuple[dict[int, float], dict[int, float]]:
+    """Return the wall seconds and a rank's CPU seconds, by payload in bytes."""
     gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
     seconds: dict[int, float] = {}
+    cpu_seconds: dict[int, float] = {}
+    repeats = _MIN_REPEATS
     while True:
         own = torch.zeros(_MIN_ELEMENTS * 4 ** len(seconds), device=device)
         whole = own.repeat(group.size())
         ends = []
+        busy = []
         # As in training, no barrier separates the calls. The first is a warm-up.
-        for _ in range(1 + _REPEATS):
-            if operation == "all_reduce":
-                dist.all_reduce(whole, group=group)
-            else:
-                gather(whole, own, group=group)
+        for _ in range(1 + repeats):
+            with time_host() as cpu:
+                if operation == "all_reduce":
+                    dist.all_reduce(whole, group=group)
+                else:
+                    gather(whole, own, group=group)
             ends.append(read_wall_clock(device))
-        durations = torch.tensor(np.diff(ends), device=device)
+            busy += cpu
+        durations = torch.tensor([np.diff(ends).tolist(), busy[1:]], device=device)
         dist.all_reduce(durations)
-        seconds[whole.nbytes] = latest = statistics.median(durations.tolist()) / dist.get_world_size()
+        latest, cpu_seconds[whole.nbytes] = (statistics.median(x) / dist.get_world_size() for x in durations.tolist())
+        seconds[whole.nbytes] = latest
         is_long = len(seconds) > 2 and latest > max(_LONG_SECONDS, _LONG_RATIO * min(seconds.values()))
         if is_long or whole.nbytes >= _MAX_BYTES[device]:
-            return seconds
+            return seconds, cpu_seconds
+        repeats = int(np.clip(_REPEAT_SECONDS / (4 * latest), _MIN_REPEATS, _MAX_REPEATS))
 
 
 def fit_network(tables: Sequence[NcclTable], backend: str) -> Calibration:

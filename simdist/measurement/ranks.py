@@ -6,8 +6,9 @@ import gc
 import math
 import os
 import platform
+import time
 import warnings
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -22,15 +23,18 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.rendezvous import rendezvous
 
+from simdist.communication.algorithms.pipelining import Floats
 from simdist.errors import InputError, RunError, join_first
 from simdist.machine.limits import count_cores
 from simdist.machine.numerics_fingerprint import VERSIONS, describe_mismatches, get_versions
 from simdist.machine.terminal import print_notice
-from simdist.measurement.compute_clock import ComputeClock, combine_ranks, read_wall_clock
+from simdist.measurement.compute_clock import ComputeClock, read_wall_clock
+from simdist.measurement.host_time import CpuUse, share_cores
 from simdist.measurement.links import fit_network, time_collectives
 from simdist.measurement.methods import Window, prepare_scenario
 from simdist.measurement.result_file import edit_result
 from simdist.measurement.trainer import Trainer
+from simdist.optim.automatic_buckets import sends_buckets
 from simdist.runs.builders import load_task, select_device
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.input_consistency import capture_tensors
@@ -47,6 +51,9 @@ MethodLoader = Callable[[], Mapping[str, Scenario]]
 _TIMEOUT = timedelta(hours=1)
 _TORCHRUN_ADDRESS = "env://"
 _IO_COUNTERS = Path("/proc/self/io")
+#: gloo writes each message and each notification with one system call, and begins it with a header of this size
+#: (``Op::preamble`` in gloo/transport/tcp/pair.h). A message that does not fit into its socket takes further calls.
+_HEADER_BYTES = 48
 
 
 class Placement(NamedTuple):
@@ -82,14 +89,15 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
     if place.address == _TORCHRUN_ADDRESS:  # the other kind of ranks are forks of one process
         for label, window in windows.items():
             _check_same_start(prepare_scenario(methods[label], window.steps), place.rank)
-    tables = time_collectives(device, ranks_per_host) if place.ranks > 1 else []
+    timed = time_collectives(device, ranks_per_host) if place.ranks > 1 else None
     if place.rank == 0:
         with edit_result(out) as result:
             name = torch.cuda.get_device_name() if device == "cuda" else device
             hosts = place.ranks // ranks_per_host
             result["job"] = {"ranks": place.ranks, "hosts": hosts, "backend": backend, "device": name}
-            if tables:
-                result["links"] = fit_network(tables, backend).to_dict()
+            if timed:
+                tables, warm_cost = timed
+                result["links"] = fit_network(tables, backend).to_dict() | {"cpu": warm_cost._asdict()}
                 settings = result["links"].pop("settings")
                 result["network"] = {key.removeprefix("network."): value for key, value in settings.items()}
                 # The section later gets defaults too, which were not fitted.
@@ -102,7 +110,7 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
         if scenario.mesh.shards not in meshes:
             meshes[scenario.mesh.shards] = _build_mesh(scenario)
         mesh = meshes[scenario.mesh.shards]
-        found = _measure_profile(scenario, mesh, window, is_alone=False) | _measure_job(scenario, mesh, window)
+        found = _measure_profile(scenario, mesh, window) | _measure_job(scenario, mesh, window)
         if place.rank == 0:
             with edit_result(out) as result:
                 result["methods"][label] |= found
@@ -192,7 +200,8 @@ def profile_alone(scenario: Scenario, window: Window) -> dict[str, Any]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # they would describe values that mean nothing here
-            return _measure_profile(scenario, _build_mesh(scenario), window, is_alone=True)
+            phases, _ = _time_computation(scenario, _build_mesh(scenario), window, is_alone=True)
+            return {"profile": phases}
     finally:
         dist.destroy_process_group()
 
@@ -202,32 +211,57 @@ def _build_mesh(scenario: Scenario) -> DeviceMesh:
     return init_device_mesh(select_device(scenario).type, shape, mesh_dim_names=("replicas", "shards"))
 
 
-def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window, *, is_alone: bool) -> dict[str, Any]:
-    """Train without overlap, and return the seconds that a step computes in each phase."""
-    gc.collect()  # frees the previous model
-    trainer = Trainer(override(scenario, {"overlap.policy": "none"}), mesh)
-    clock = ComputeClock(mesh.device_type, is_alone)
-    steps = []
-    for step in range(1, window.steps + 1):
-        micros = trainer.load_batches(step)
-        with clock.time_step() as seconds:
-            trainer.step(micros, clock.end_phase)
-        steps.append(seconds)
-    own = {phase: window.summarize([seconds[phase] for seconds in steps]) for phase in steps[0]}
-    if is_alone:
-        return {"profile": own}
-    profiles = _gather(own)
-    pools = _gather(_describe_cores(mesh.device_type))
+def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[str, Any]:
+    """Return the seconds that a step computes in each phase, and what it needs of the cores."""
+    phases, use = _time_computation(scenario, mesh, window, is_alone=False)
+    profiles = _gather(phases)
+    if mesh.device_type != "cpu":
+        return {"profile": {phase: max(one[phase] for one in profiles) for phase in phases}, "ranks_per_core": 1.0}
+    affinity = frozenset(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None
+    pools = _gather(((platform.node(), affinity), count_cores()))
+
+    def combine_ranks(seconds: list[float]) -> float:
+        """Return how long the ranks need if they start together, and each keeps all its threads busy."""
+        return max(*seconds, share_cores(seconds, pools) * torch.get_num_threads())
+
+    calls, collective_seconds, cpu_seconds = np.array(_gather(use)).T
+    use = CpuUse(float(calls.mean()), float(collective_seconds.mean()), share_cores(cpu_seconds.tolist(), pools))
     return {
-        "profile": {phase: combine_ranks([profile[phase] for profile in profiles], pools) for phase in own},
-        "ranks_per_core": combine_ranks([1.0] * len(pools), pools),
+        "profile": {phase: combine_ranks([one[phase] for one in profiles]) for phase in phases},
+        "ranks_per_core": combine_ranks([1.0] * len(pools)),
+        "cpu": use._asdict(),
     }
 
 
-def _describe_cores(device: str) -> tuple[Hashable, float]:
-    """Return a key that is equal for ranks on the same cores, and how many of them can compute at a time."""
-    cores = frozenset(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None
-    return (platform.node(), cores), count_cores() / torch.get_num_threads() if device == "cpu" else math.inf
+def _time_computation(
+    scenario: Scenario, mesh: DeviceMesh, window: Window, *, is_alone: bool
+) -> tuple[dict[str, float], CpuUse]:
+    """Return this rank's seconds in each phase of a step, and its use of one core."""
+    phases, use = _time_steps(override(scenario, {"overlap.policy": "none"}), mesh, window, is_alone)
+    if sends_buckets(scenario):
+        # The policy's hooks begin the update within the backward pass, and have a cost of their own.
+        overlapped, use = _time_steps(scenario, mesh, window, is_alone)
+        phases["optimizer"] = max(0.0, sum(overlapped.values()) - phases["forward"] - phases["backward"])
+    return phases, use
+
+
+def _time_steps(
+    scenario: Scenario, mesh: DeviceMesh, window: Window, is_alone: bool
+) -> tuple[dict[str, float], CpuUse]:
+    gc.collect()  # frees the previous model
+    trainer = Trainer(scenario, mesh)
+    clock = ComputeClock(mesh.device_type, is_alone)
+    steps = []
+    uses = []
+    for step in range(1, window.steps + 1):
+        micros = trainer.load_batches(step)
+        start = time.process_time()
+        with clock.time_step() as seconds:
+            trainer.step(micros, clock.end_phase)
+        uses.append(CpuUse(len(clock.collectives), sum(clock.collectives), time.process_time() - start))
+        steps.append(seconds)
+    phases = {phase: window.summarize([seconds[phase] for seconds in steps]) for phase in steps[0]}
+    return phases, CpuUse(*map(window.summarize, zip(*uses, strict=True)))
 
 
 def _measure_job(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[str, Any]:
@@ -243,15 +277,18 @@ def _measure_job(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[s
         start = read_wall_clock(mesh.device_type)
         loss = trainer.step(micros)
         seconds = read_wall_clock(mesh.device_type) - start
-        rows.append((seconds, float(loss), _count_written_bytes() - written if counts_bytes else math.nan))
-    durations, losses, sent = np.mean(_gather(rows), axis=0).T.tolist()
-    measured = {"seconds": durations, "losses": losses, "sent_bytes": sent if sum(sent) > 0 else None}
-    return {"measured": measured, "notes": trainer.notes}
+        sent = _count_written_bytes() - written if counts_bytes else (math.nan, math.nan)
+        rows.append((seconds, float(loss), *sent))
+    durations, losses, payloads, headers = np.mean(_gather(rows), axis=0).T.tolist()
+    counts = {"sent_bytes": payloads, "header_bytes": headers} if sum(payloads) > 0 else {"sent_bytes": None}
+    return {"measured": {"seconds": durations, "losses": losses, **counts}, "notes": trainer.notes}
 
 
-def _count_written_bytes() -> int:
-    """Return Linux's count of the bytes that this process has written, which includes gloo's sockets."""
-    return int(dict(line.split(": ") for line in _IO_COUNTERS.read_text("ascii").splitlines())["wchar"])
+def _count_written_bytes() -> Floats:
+    """Return the bytes of payload and of headers that this process has written to gloo's sockets, by Linux's counts."""
+    counters = dict(line.split(": ") for line in _IO_COUNTERS.read_text("ascii").splitlines())
+    headers = _HEADER_BYTES * int(counters["syscw"])
+    return np.array([int(counters["wchar"]) - headers, headers])
 
 
 def _gather(value: T) -> list[T]:

@@ -22,6 +22,7 @@ from simdist.machine.cpu_load import count_other_runnable_threads
 from simdist.machine.limits import check_memory, count_cores
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.machine.terminal import print_notice
+from simdist.measurement.host_time import CpuUse, WarmCost, estimate_host_seconds
 from simdist.measurement.methods import (
     Window,
     find_window,
@@ -103,10 +104,17 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
         cause = str(error).strip().rpartition("\n")[2] or type(error).__name__
         raise RunError(f"the job failed at {label}: {cause}\n{out} has the traceback and earlier results") from error
     finally:
+        settings = read_network_file(out)
         with edit_result(out) as result:
-            settings = read_network_file(out)
+            measured = {label: entry for label, entry in result["methods"].items() if "measured" in entry}
+            for label, entry in measured.items():
+                if "cpu" in entry and "links" in result:
+                    predicted = _predict(entry, override(scenarios[label], settings), simulated[label])
+                    entry["profile"]["host"] = _estimate_host(entry, result["links"], predicted)
+        # The prediction reads the profile from the file, as other commands do.
+        with edit_result(out) as result:
             for label, entry in result["methods"].items():
-                if "measured" in entry:
+                if label in measured:
                     _compare(entry, override(scenarios[label], settings), simulated[label])
                     if chooses_buckets(methods[label].overlap) and sends_buckets(methods[label]):
                         entry["overrides"][BUCKETS_KEY] = dict(scenarios[label].overlap)["buckets"]
@@ -176,21 +184,35 @@ def _run_local_rank(rank: int, place: Placement, load: MethodLoader, windows: Ma
     run_rank(place._replace(rank=rank), load(), windows, out)
 
 
-def _compare(entry: dict[str, Any], scenario: Scenario, steps: Sequence[StepOutcome]) -> None:
-    """Add the predicted steps to a method's entry, and summarize them and the measured ones."""
-    entry["overrides"] = match_job_schedule(scenario)
-    simulator = build_step_simulator(override(scenario, entry["overrides"]))
+def _predict(entry: Mapping[str, Any], scenario: Scenario, steps: Sequence[StepOutcome]) -> dict[str, Any]:
+    """Return the predicted steps of a method's entry, with their summary."""
+    simulator = build_step_simulator(override(scenario, match_job_schedule(scenario)))
     clock = LockstepClock(simulator)
     ledger = Ledger(scenario.mesh.shape, simulator.plans)
-    entry["predicted"] = {
+    predicted = {
         "seconds": np.diff([0, *(clock.advance(step.ops).simulated_seconds for step in steps)]).tolist(),
         "losses": [step.report["train_loss"] or 0.0 for step in steps],
         "sent_bytes": [ledger.step_bytes(step.ops) / scenario.workers for step in steps],
     }
-    window = Window(**entry["window"])
-    for side in (entry["predicted"], entry["measured"]):
-        side["step_seconds"] = window.summarize(side["seconds"])
-        side["step_bytes"] = side["sent_bytes"] and window.summarize(side["sent_bytes"])
+    return _summarize(predicted, Window(**entry["window"]))
+
+
+def _summarize(side: Mapping[str, Any], window: Window) -> dict[str, Any]:
+    step_bytes = side["sent_bytes"] and window.summarize(side["sent_bytes"])
+    return {**side, "step_seconds": window.summarize(side["seconds"]), "step_bytes": step_bytes}
+
+
+def _estimate_host(entry: Mapping[str, Any], links: Mapping[str, Any], predicted: Mapping[str, Any]) -> float:
+    use = CpuUse(**entry["cpu"])
+    warm = WarmCost(**links["cpu"])
+    return estimate_host_seconds(use, warm, predicted["step_bytes"], entry["ranks_per_core"], predicted["step_seconds"])
+
+
+def _compare(entry: dict[str, Any], scenario: Scenario, steps: Sequence[StepOutcome]) -> None:
+    """Add the predicted steps to a method's entry, and summarize the measured ones."""
+    entry["overrides"] = match_job_schedule(scenario)
+    entry["predicted"] = _predict(entry, scenario, steps)
+    entry["measured"] = _summarize(entry["measured"], Window(**entry["window"]))
     entry["step_error"] = entry["predicted"]["step_seconds"] / entry["measured"]["step_seconds"] - 1
     expected = np.array(entry["predicted"]["losses"])
     entry["loss_error"] = float(np.abs(expected - entry["measured"]["losses"]).max() / (np.abs(expected).max() or 1))

@@ -64,6 +64,8 @@ class Trainer:
             )
         lines = (line.strip() for one in caught for line in str(one.message).splitlines())
         self.notes = [line for line in lines if not (line.startswith(_APPLIED) or line.endswith(":"))]
+        if self._is_sharded and scenario.mesh.shards == 1 < scenario.mesh.replicas:
+            self.notes.append(f"its wrapper, FSDP2 on one shard, because DDP cannot cast parameters to {param_dtype}")
 
     def _shard(self, model: ModuleModel | FunctionalModel, policy: MixedPrecisionPolicy) -> None:
         reshards = self._scenario.mesh.reshard_after_forward

@@ -42,8 +42,8 @@ def test_four_ranks_have_the_simulated_losses_and_bytes(call):
     assert [*result["skipped"]] == ["smaller"]
     for label, entry in result["methods"].items():
         assert entry["measured"]["losses"] == pytest.approx(entry["predicted"]["losses"], rel=1e-4), label
-        # The kernel also counts gloo's headers.
-        assert 1 < entry["measured"]["step_bytes"] / entry["predicted"]["step_bytes"] < 1.1, label
+        assert entry["measured"]["step_bytes"] == pytest.approx(entry["predicted"]["step_bytes"], rel=0.01), label
+        assert entry["predicted"]["step_seconds"] >= 0.99 * entry["cpu"]["least_step_seconds"], label
         assert entry["notes"] == []
     run = simdist.run(override(jobs.scenario(), jobs.sweep().methods["FSDP"]), "run", progress=False)
     [retimed] = run.retime(read_network_file(result["file"]))

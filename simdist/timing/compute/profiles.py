@@ -10,7 +10,8 @@ Anything not listed (compression, clipping, other optimizers) falls back to the 
 device, and the run reports this. A total for a pass is divided among the units in proportion to their roofline times.
 
 ``simdist measure`` writes a file with a profile for each of its ``methods``. These times are means over the steps, and
-``optimizer`` covers everything but the passes, including codecs and outer steps.
+``optimizer`` covers everything but the passes, including codecs and outer steps. ``host`` is the CPU time of
+the collectives beyond that of the link. It is added to the forward pass, which nothing overlaps with on a CPU.
 """
 
 from __future__ import annotations
@@ -102,10 +103,11 @@ def _parse_methods(entries: Any, path: str) -> dict[str, MethodProfile]:
     for label, entry in entries.items() if isinstance(entries, Mapping) else ():
         # A job that failed leaves methods without a profile.
         if isinstance(entry, Mapping) and all(isinstance(entry.get(key), Mapping) for key in ("scenario", "profile")):
-            seconds: Profile = {
+            seconds: dict[tuple[str, str | None], float] = {
                 (purpose, None): _parse_seconds(entry["profile"].get(purpose), f"{path}, {label}, {purpose}")
                 for purpose in (*PASSES, OPTIMIZER)
             }
+            seconds["forward", None] += _parse_seconds(entry["profile"].get("host", 0), f"{path}, {label}, host")
             flops = entry.get("forward_flops")
             if not isinstance(flops, int | float | None):
                 raise InputError(f"{path}, {label}, forward_flops: got {flops!r}; expected a number")
