@@ -68,6 +68,7 @@ SMALLER: dict[str, list[str]] = {
     "slow_worker": SMALL_GPT,
     "token_budget_study": [*SMALL_GPT, "workload.validation_batches=2"],
     "topology_matters": [*SMALL_GPT, "optimizer.rank=4"],
+    "two_ranks": SMALL_GPT,
     "wan_regions": SMALL_GPT,
 }
 

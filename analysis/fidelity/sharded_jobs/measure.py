@@ -14,6 +14,7 @@ from simdist.measurement.result_file import edit_result
 
 #: Jumbo frames, because the ranks have no core to spare for the test bed's packets.
 MTU = 9000
+ON_HOST = Path(__file__).with_name("on_host.py")
 
 
 def measure_cases(scenario: Path, cases: Sequence[Case], folder: Path) -> None:
@@ -30,7 +31,7 @@ def measure_cases(scenario: Path, cases: Sequence[Case], folder: Path) -> None:
         with hosts, TemporaryDirectory() as scratch:
             draft = Path(scratch, case.file_name)
             command = ["measure", str(scenario), *mesh, f"--out={draft}"]
-            hosts.launch(Path(__file__).with_name("on_host.py"), command, timeout=900)
+            hosts.launch(ON_HOST, command, timeout=900)
             with edit_result(draft) as result:
                 del result["machine"]["command"]  # it has this machine's paths
             shutil.move(draft, folder / case.file_name)
