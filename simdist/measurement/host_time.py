@@ -27,7 +27,7 @@ class CpuUse(NamedTuple):
 
     Attributes:
         calls: the number of a rank's collectives.
-        collective_seconds: the CPU time of those calls in all threads of a rank.
+        collective_seconds: the CPU time of those calls in all threads of a rank, or zero if none of them blocks.
         least_step_seconds: the CPU time of all ranks, divided by their cores.
     """
 

@@ -242,6 +242,8 @@ def _time_computation(
         # The policy's hooks begin the update within the backward pass, and have a cost of their own.
         overlapped, use = _time_steps(scenario, mesh, window, is_alone)
         phases["optimizer"] = max(0.0, sum(overlapped.values()) - phases["forward"] - phases["backward"])
+        if scenario.mesh.shards == 1:  # no call blocks, so the copies delay the step only if no core is free
+            use = use._replace(collective_seconds=0.0)
     return phases, use
 
 

@@ -39,16 +39,21 @@ def test_a_collective_counts_all_threads_but_no_more_than_its_duration(monkeypat
     assert clock.collectives == [expected]
 
 
-@pytest.mark.parametrize(("policy", "optimizer"), [("none", 3), ("dataflow", 1.5 + 6 + 0.5 - 1 - 2)])
-def test_the_update_bears_the_cost_of_the_overlap_policy(monkeypatch, policy, optimizer):
+@pytest.mark.parametrize(
+    ("policy", "shards", "optimizer", "expected"),
+    [("none", 1, 3, CpuUse(4, 5, 6)), ("dataflow", 1, 5, CpuUse(7, 0, 9)), ("dataflow", 2, 5, CpuUse(7, 8, 9))],
+)
+def test_the_update_bears_the_cost_of_the_overlap_policy(monkeypatch, policy, shards, optimizer, expected):
     def time_steps(timed, *_):
-        seconds = (1, 2, 3) if timed.overlap.policy == "none" else (1.5, 6, 0.5)
-        return dict(zip(("forward", "backward", "optimizer"), seconds, strict=True)), timed.overlap.policy
+        if timed.overlap.policy == "none":
+            return {"forward": 1, "backward": 2, "optimizer": 3}, CpuUse(4, 5, 6)
+        return {"forward": 1.5, "backward": 6, "optimizer": 0.5}, CpuUse(7, 8, 9)
 
     monkeypatch.setattr(ranks, "_time_steps", time_steps)
-    replicated = override(scenario(), {"mesh.replicas": 2, "overlap": policy})
+    replicated = override(scenario(), {"mesh.replicas": 2, "mesh.shards": shards, "overlap": policy})
     phases, use = ranks._time_computation(replicated, None, None, is_alone=True)
-    assert (phases, use) == ({"forward": 1, "backward": 2, "optimizer": optimizer}, policy)
+    assert phases == {"forward": 1, "backward": 2, "optimizer": optimizer}
+    assert use == expected
 
 
 def test_the_host_time_lengthens_a_step_that_overlaps(tmp_path):

@@ -61,10 +61,13 @@ def main() -> None:
     """Measure if asked to, and print the table."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.host_time", description=__doc__)
     parser.add_argument("--measure", action="store_true", help="first run the jobs again (root, ten minutes)")
-    if parser.parse_args().measure:
-        launches = [*product(LAYOUTS, RATES_MBIT)]
+    parser.add_argument("--layout", choices=LAYOUTS, help="measure only this layout")
+    arguments = parser.parse_args()
+    if arguments.measure:
+        layouts = [arguments.layout] if arguments.layout else [*LAYOUTS]
+        launches = [*product(layouts, RATES_MBIT)]
         random.Random(0).shuffle(launches)
-        rows = []
+        rows = [row for row in pd.read_csv(STEPS).to_dict("records") if row["layout"] not in layouts]
         for layout, rate in launches:
             rows += measure_jobs(layout, rate)
             print(f"{len(rows)} jobs", file=sys.stderr)
