@@ -6,16 +6,20 @@ import multiprocessing
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from multiprocessing.connection import Connection
+from tempfile import TemporaryFile
 from typing import Generic, TypeVar
 
 from simdist.machine.progress_bars import show_progress_bars, track
 
 S = TypeVar("S")
 T = TypeVar("T")
+#: The niceness of a process whose result is needed later than its parent's.
+BACKGROUND = 5
 
 
 def start_forked(function: Callable[[], T], niceness: int = 0) -> Callable[[], T]:
@@ -49,15 +53,23 @@ def start_forked(function: Callable[[], T], niceness: int = 0) -> Callable[[], T
 
 
 def map_on_two_cores(function: Callable[[S], T], items: Sequence[S], description: str) -> list[T]:
-    """Return ``function`` of each item, of which :func:`start_forked` computes the second half.
+    """Return ``function`` of each item. This process starts at the first, and :func:`start_forked` at the last.
 
     Args:
-        description: the title of the progress bar, which follows the first half.
+        description: the title of the progress bar, which follows this process.
     """
-    calls: list[Callable[[], T]] = [partial(function, item) for item in items]
-    half = (len(calls) + 1) // 2
-    wait = start_forked(partial(_call_all, calls[half:])) if calls[half:] else list
-    return [call() for call in track(calls[:half], description)] + wait()
+    # A fork shares the file's position, so that each item is taken once.
+    with TemporaryFile(buffering=0) as tickets:
+        tickets.truncate(len(items))
+
+        def compute(indices: Iterable[int]) -> dict[int, T]:
+            return {index: function(items[index]) for index in takewhile(lambda _: tickets.read(1), indices)}
+
+        indices = range(len(items))
+        wait = start_forked(partial(compute, indices[:0:-1])) if len(items) > 1 else dict
+        results = compute(track(indices, description)) | wait()
+    # A child that fails leaves its items undone.
+    return [results[index] if index in results else function(items[index]) for index in indices]
 
 
 class ForkedBatches(Generic[T]):
@@ -80,7 +92,7 @@ class ForkedBatches(Generic[T]):
         batch = self._queued
         self._queued = []
         if batch:
-            self._waits.append((self._count - len(batch), start_forked(partial(_call_all, batch), niceness=5)))
+            self._waits.append((self._count - len(batch), start_forked(partial(_call_all, batch), BACKGROUND)))
 
     def finish(self) -> None:
         """Run the queued functions in this process, and wait for the others."""

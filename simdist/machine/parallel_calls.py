@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from simdist.machine.forked_call import map_on_two_cores, start_forked
+from simdist.machine.forked_call import BACKGROUND, map_on_two_cores, start_forked
 from simdist.machine.progress_bars import track
 
 S = TypeVar("S")
@@ -49,7 +49,7 @@ def start_call(function: Callable[[], T], reads: Reads, *, forks: bool = True) -
     """
     if (start := _start_remote.get()) is not None and reads is not None:
         return start(function, reads)
-    return start_forked(function) if forks else function
+    return start_forked(function, BACKGROUND) if forks else function
 
 
 def map_calls(

@@ -31,7 +31,7 @@ from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import list_read_folders, read_shown_config
 from simdist.runs.retime.link_map import map_links
 from simdist.runs.retime.one_site_plan import OneSitePlan
-from simdist.runs.retime.report_bottlenecks import add_bottlenecks
+from simdist.runs.retime.report_bottlenecks import find_bottlenecks
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -161,9 +161,15 @@ def _start_explaining(
     Its comparison has the bottlenecks, and the conclusion under the other requested settings and the usual assumptions.
     """
     reads = list_read_folders(comparison.shown_runs)
-    with_bottlenecks = start_call(partial(add_bottlenecks, comparison), reads, forks=False)
-    if count_choices(comparison) < 2:
-        return with_bottlenecks
+    has_choices = count_choices(comparison) > 1
+    wait = start_call(partial(find_bottlenecks, comparison), reads, forks=has_choices)
+
+    def add_bottlenecks() -> Comparison:
+        bottlenecks, notes = wait()
+        return replace(comparison, bottlenecks=bottlenecks, notes=[*comparison.notes, *notes])
+
+    if not has_choices:
+        return add_bottlenecks
     list_usual = start_call(partial(list_alternatives, comparison), reads, forks=False)
 
     def finish() -> Comparison:
@@ -176,7 +182,7 @@ def _start_explaining(
             for one in list_usual()
             if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
         ]
-        return replace(with_bottlenecks(), alternatives=[*asked, *usual])
+        return replace(add_bottlenecks(), alternatives=[*asked, *usual])
 
     return finish
 

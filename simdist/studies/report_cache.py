@@ -141,16 +141,23 @@ def load_utilization(comparison: Comparison, changes: Mapping[str, Any]) -> Util
     tabulate = partial(tabulate_method_utilization, comparison, changes)
     if changes:
         return tabulate()
-    adapter = TypeAdapter(tuple[UtilizationTable], config=_WITH_INFINITY)
-    kind = CachedKind(
-        "utilization",
-        lambda table: {"table": adapter.dump_json((table,)).decode()},
-        lambda data: adapter.validate_json(data["table"])[0],
-    )
-    return load_or_compute(kind, comparison.first_runs.values(), [*comparison.first_runs], tabulate)
+    return load_or_compute(_UTILIZATION, comparison.first_runs.values(), [*comparison.first_runs], tabulate)
+
+
+def _adapt_utilization() -> TypeAdapter[tuple[UtilizationTable]]:
+    return TypeAdapter(tuple[UtilizationTable], config=_WITH_INFINITY)
+
+
+def _serialize_utilization(table: UtilizationTable) -> dict[str, Any]:
+    return {"table": _adapt_utilization().dump_json((table,)).decode()}
+
+
+def _parse_utilization(data: dict[str, Any]) -> UtilizationTable:
+    return _adapt_utilization().validate_json(data["table"])[0]
 
 
 _WITH_INFINITY = ConfigDict(ser_json_inf_nan="constants")
 LINK_MAP = CachedKind("link map", _serialize_link_map, _parse_link_map)
 ONE_SITE = CachedKind("one site", _serialize_one_site, _parse_one_site)
 SECOND_SIZE = CachedKind("second size", _serialize_second_size, _parse_second_size)
+_UTILIZATION = CachedKind("utilization", _serialize_utilization, _parse_utilization)

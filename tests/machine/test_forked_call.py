@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 
 import pytest
 import torch
@@ -34,9 +35,29 @@ def test_the_child_does_not_use_the_thread_pool_of_the_parent(monkeypatch):
         torch.set_num_threads(before)
 
 
-@pytest.mark.parametrize("count", [0, 1, 2, 5])
-def test_another_process_maps_the_second_half(count, monkeypatch):
+@pytest.mark.parametrize("count", [0, 1, 2, 9])
+def test_two_processes_take_each_item_once(count, monkeypatch, tmp_path):
+    def claim(item):
+        (tmp_path / str(item)).touch(exist_ok=False)
+        while item == 0 and len([*tmp_path.iterdir()]) < count:  # so the child does all the others
+            time.sleep(0.001)
+        return item, os.getpid()
+
     monkeypatch.setattr(threading, "active_count", lambda: 1)
-    results = map_on_two_cores(lambda item: (item, os.getpid()), range(count), "Mapping")
+    results = map_on_two_cores(claim, range(count), "Mapping")
     assert [item for item, _ in results] == list(range(count))
-    assert [item for item, process in results if process != os.getpid()] == list(range(count - count // 2, count))
+    assert [item for item, process in results if process != os.getpid()] == list(range(1, count))
+
+
+def test_the_items_of_a_failed_child_are_repeated(monkeypatch, tmp_path):
+    def fail_in_child(item):
+        if os.getpid() != parent:
+            (tmp_path / "failed").touch()
+            raise ValueError(item)
+        while not (tmp_path / "failed").exists():
+            time.sleep(0.001)
+        return -item
+
+    parent = os.getpid()
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    assert map_on_two_cores(fail_in_child, range(3), "Mapping") == [0, -1, -2]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
@@ -27,8 +26,8 @@ _CONNECTION_LIMITS = {
 }
 
 
-def add_bottlenecks(comparison: Comparison) -> Comparison:
-    """Add what limits the step of each method's first seed at the lowest and the highest bandwidth."""
+def find_bottlenecks(comparison: Comparison) -> tuple[dict[str, dict[str, StepLimit]], list[str]]:
+    """Return what limits the step of each method's first seed at the lowest and the highest bandwidth, and notes."""
     common = comparison.timings.common
     changes = {rate_label(rate): {"network.bandwidth": rate} for rate in (*common[:1], *common[-1:])}
     changes = changes or {OWN_NETWORK: {}}
@@ -40,14 +39,14 @@ def add_bottlenecks(comparison: Comparison) -> Comparison:
             finder = _build_finder(run, settings)
             found[label] = {name: finder.find(override(settings, change)) for name, change in changes.items()}
     highest = [*changes][-1]
-    notes = [*comparison.notes]
+    notes = []
     for limit, (cause, setting) in _CONNECTION_LIMITS.items():
         if limited := [label for label, by_network in found.items() if by_network[highest].limit == limit]:
             notes.append(
                 f"At the highest bandwidth, {cause} limits {join_labels(limited)}. For tuned connections, add "
                 f"--retime {setting}."
             )
-    return replace(comparison, bottlenecks=found, notes=notes)
+    return found, notes
 
 
 def _build_finder(run: Run, settings: Conditions) -> BottleneckFinder:

@@ -8,6 +8,7 @@ CPUs for all its actors. Losses, bytes and simulated times match those of a sequ
 from __future__ import annotations
 
 import functools
+import gc
 import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from simdist.errors import InputError
+from simdist.machine.allocator import release_freed_memory
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
 from simdist.ray.cluster import has_user_connection
 from simdist.ray.node_checks import survey_nodes
@@ -154,4 +156,7 @@ def _run_in_task(
             run_point(scenario, folder, progress=False, ray_address=address, saved=inputs.config.data)
     except Exception as error:  # a failed point must not abort the others
         return format_point_error(error).replace(str(folder), shown)
+    finally:  # Ray reuses this process for further points
+        gc.collect()
+        release_freed_memory()
     return ""
