@@ -245,8 +245,8 @@ def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]]) -> list[str]:
 def _explain_slowdown(scenario: S) -> str:
     if scenario.network.collectives.partition("(")[0] == "nccl":
         return (
-            "NCCL chooses ring or tree from the NIC rate and ignores link latency; set "
-            "network.collectives=nccl(algorithm=tree) to fix the choice"
+            "NCCL picks algorithms without regard to latency, which network.collectives=nccl(algorithm=tree) prevents. "
+            "Or its kernels take more compute on faster links, an unvalidated effect that compute.contention=0 removes"
         )
     return "traffic contends on other links, or a different collective algorithm is selected (docs/time_details.md)"
 
