@@ -31,7 +31,7 @@ from simdist.studies.validation import check_study
 HERE = Path(__file__).resolve().parent.parent / "scenarios"
 #: The one script that plans instead of defining a scenario.
 PUBLISHED = HERE / "published_at_scale.py"
-FILES = sorted({*HERE.glob("*.py")} - {PUBLISHED})
+FILES = sorted({*HERE.glob("*.py")} - {PUBLISHED, HERE / "one_file.py"})  # which tests/test_one_file.py runs
 CUSTOM = [file for file in FILES if file.stem.startswith("custom_")]
 
 SMALL_GPT = ["workload.width=16", "workload.depth=1", "workload.heads=2", "workload.context=16", "workload.batch=1"]

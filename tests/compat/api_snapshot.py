@@ -75,7 +75,8 @@ def take_snapshot(root):
         for file in (root / "simdist").rglob("*.py")
     }
     public = set()
-    for file in [root / "README.md", *(root / "docs").rglob("*.md"), *(root / "scenarios").glob("*.py")]:
+    examples = {*(root / "scenarios").glob("*.py")} - {root / "scenarios" / "one_file.py"}  # which offers no API
+    for file in [root / "README.md", *(root / "docs").rglob("*.md"), *examples]:
         text = file.read_text("utf-8")
         public |= find_imports(text) | set(DOTTED.findall(text))
     for module, file in files.items():

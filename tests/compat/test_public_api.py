@@ -124,7 +124,8 @@ def test_translated_calls():
 
 def test_examples_import_documented_names():
     pages = [ROOT / "docs" / f"{name}.md" for name in ("models", "studies", "write_a_method", "extension_reference")]
-    for file in [*pages, *ROOT.glob("simdist/commands/method_templates/*.txt"), *ROOT.glob("scenarios/*.py")]:
+    examples = {*ROOT.glob("scenarios/*.py")} - {ROOT / "scenarios" / "one_file.py"}  # which is only for reading
+    for file in [*pages, *ROOT.glob("simdist/commands/method_templates/*.txt"), *examples]:
         assert not find_imports(file.read_text("utf-8")) - DOCUMENTED, file.name
 
 
