@@ -8,7 +8,7 @@ import torch
 
 from simdist import optimizers as rules
 from simdist.optim import OrthDion, RuleOptimizer, stack_update
-from simdist.optimizers.low_rank.power_iteration import PendingDescent
+from simdist.optimizers.low_rank.in_place import PendingDescent
 from tests.optim.cases import SETTINGS, Net, compute_loss, train
 
 OPTIONS = [

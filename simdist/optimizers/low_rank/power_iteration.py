@@ -37,7 +37,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -52,11 +52,12 @@ from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.zero_padding import mark_nonzero_matrices, pad_batch
-from simdist.optimizers.base import MeshShape, ParameterStates, Rule, Stack
+from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
+from simdist.optimizers.low_rank.in_place import PendingDescent, begin_descent, step_in_place
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
@@ -97,44 +98,6 @@ class LowRankState(NamedTuple):
     buffer: Tensor
     basis: Tensor
     step: Tensor
-
-
-class PendingDescent(NamedTuple):
-    """A Dion step that has approximated the momentum as ``W U^T``, and has yet to update weights and state in place.
-
-    Attributes:
-        scale: multiplier of the learning rate.
-        accumulated: the gradient plus the old error-feedback residual, i.e. the momentum. :meth:`finish` overwrites it.
-        u: the orthonormal factor U, ``[matrices, weight columns, rank]``.
-        cleared: the factor whose product with ``U^T`` is subtracted from the residual; shaped like W.
-        recompute: computes ``factor`` again, for use if W turns out to be ill-conditioned. The first QR skips that
-            check to avoid a device sync. None if the check is never skipped.
-        factor: holds the normalized W as ``factor.update``; the weights move along ``factor.update @ u^T``.
-    """
-
-    rule: Rule
-    variant: LowRankVariant
-    scale: float
-    stack: Stack
-    accumulated: Tensor
-    u: Tensor
-    cleared: Tensor
-    factor: FactorResult
-    recompute: Callable[[], Awaitable[FactorResult]] | None
-
-    async def correct(self) -> PendingDescent:
-        return self if self.recompute is None else self._replace(factor=await self.recompute(), recompute=None)
-
-    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
-        left = self.u[entries] if self.stack.turned else self.factor.update[entries]
-        right = self.factor.update[entries] if self.stack.turned else self.u[entries]
-        torch.baddbmm(self.rule.decayed(self.stack, x, lr), left, right.mT, alpha=-lr * self.scale, out=x)
-
-    def finish(self, state: Any) -> Any:
-        variant = self.variant
-        residual = self.accumulated.baddbmm_(self.cleared, self.u.mT, beta=variant.keep, alpha=-variant.clear)
-        basis = self.factor.basis.to(state.basis.dtype)
-        return state._replace(buffer=residual.to(state.buffer.dtype), basis=basis, step=state.step + 1)
 
 
 class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
@@ -360,7 +323,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         shares_weights = self.syncs_replicas(stack.shape, stack.mesh) and x.ndim > 3 and x.shape[1:] == grad.shape[1:]
         if not (shares_weights or x.shape == grad.shape == state.buffer.shape):
             return None
-        return (await self._step(stack, x, grad, state, lr, worker, in_place=True))[1]
+        if stack._slices > 1:
+            return await tensor_parallel.simulate_step(self, stack, x, state, worker)
+        return await step_in_place(self, stack, x, grad, state, lr, worker)
 
     def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
         return not (self._has_step_hooks() or self.average_buffers_every)
@@ -368,22 +333,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingDescent:
-        stack = self.orient(stack)
-        dtype = grads[0].dtype
-        accumulated = state.buffer.to(dtype, copy=keeps_state)
-        for residual, grad in zip(accumulated.split(len(grads[0])), grads, strict=False):
-            residual.add_(grad.mT if stack.turned else grad)
-        state = state._replace(basis=state.basis.to(dtype))
-        u, w, sent, factor = await self._factors(stack, accumulated, state, worker, guess)
-        cleared = self._select_cleared(accumulated, u, w, sent)
-        scale = float(self.update_size(stack, state))
-        recompute = partial(self._recompute_right_factor, stack, w, state.basis, worker) if guess else None
-        return PendingDescent(self, self.plan(), scale, stack, accumulated, u, cleared, factor, recompute)
-
-    async def _recompute_right_factor(self, stack: Stack, w: Tensor, basis: Tensor, worker: Worker) -> FactorResult:
-        right = RIGHT_FACTORS[self.plan().right.right_factor]
-        assert not isinstance(right, ExactFactorMethod), "it does not guess"
-        return await right.apply(w, basis, self._make_factor_context(stack, worker, None))
+        return await begin_descent(self, self.orient(stack), grads, state, worker, keeps_state, guess)
 
     def _make_factor_context(self, stack: Stack, worker: Worker, guess: Decide | None) -> FactorContext:
         m, n = stack.shape
@@ -401,11 +351,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return w if self.cleared == "average" else multiply_blockwise(accumulated, u)
 
     async def _step(
-        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, in_place: bool = False
+        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
         """Take one optimizer step on the batch of weight shards ``x``; return the new weights and optimizer state.
 
-        ``in_place`` allows overwriting the inputs. ``tests/optimizers/references.py`` has an unsharded version.
+        ``scenarios/one_file.py`` has a version without options, and ``tests/optimizers/references.py`` one unsharded.
         """
         if stack._slices > 1:
             return x, await tensor_parallel.simulate_step(self, stack, x, state, worker)
@@ -416,26 +366,25 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Step 1: M = G + R.
         nonzero = mark_nonzero_matrices(grad)[..., 0, 0]
         kept_grad = grad if self.keeps_gradient or worker.measures else None
-        accumulated = _add_residual(grad, state.buffer, in_place)
+        accumulated = grad + state.buffer
         del grad
 
         # Steps 2 to 5: the power iteration, with all of its collectives.
         u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
-        report_rank_loss(worker, stack.names, state.step, factor.count_directions(), self.get_rank(state), nonzero)
-        # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
-        matmul = replace(self._matmul_cost(stack, state, worker), numbers=0.0)
-        await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
+        await self._record_descent(stack, x, state, worker, factor, nonzero)
 
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
-        new = self._descend_along(stack, lr, in_place, x, factor.update, u, size)
+        new = self.decayed(stack, x, lr) - size * (factor.update @ u.mT)
 
         # Step 7: R <- keep M - clear W U^T.
         cleared = self._select_cleared(accumulated, u, w, sent)
         captured = cleared @ u.mT
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         extra_metrics = self.collect_diagnostics(stack, state)
-        state = await self._advance_residual(stack, worker, seen, state, in_place)
+        state = await self.feed_back(stack, worker, seen, state)
+        if self._should_average_buffers(stack, state):
+            state = state._replace(buffer=await StackAxis.over_replicas(stack, worker).mean(state.buffer, "buffer"))
         if worker.measures:
             await record_low_rank_diagnostics(stack, worker, seen, state.buffer, extra_metrics)
 
@@ -444,23 +393,14 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         state = await self.adapt(stack, worker, seen, state)
         return new, state._replace(buffer=state.buffer.to(buffer_dtype), basis=state.basis.to(basis_dtype))
 
-    def _descend_along(
-        self, stack: Stack, lr: float, in_place: bool, x: Tensor, v: Tensor, u: Tensor, size: float | Tensor
-    ) -> Tensor:
-        """Return the weights ``x`` after weight decay at learning rate ``lr``, minus the update ``size * v @ u^T``."""
-        if in_place:
-            return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
-        return self.decayed(stack, x, lr) - size * (v @ u.mT)
-
-    async def _advance_residual(
-        self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, in_place: bool
-    ) -> Any:
-        if in_place:
-            return state._replace(buffer=self.plan().overwrite_residual(seen.accumulated, seen.captured))
-        state = await self.feed_back(stack, worker, seen, state)
-        if self._should_average_buffers(stack, state):
-            state = state._replace(buffer=await StackAxis.over_replicas(stack, worker).mean(state.buffer, "buffer"))
-        return state
+    async def _record_descent(
+        self, stack: Stack, x: Tensor, state: Any, worker: Worker, factor: FactorResult, nonzero: Tensor
+    ) -> None:
+        """Report the directions that matrices with a ``nonzero`` gradient lost, and the matmuls of steps 6 and 7."""
+        report_rank_loss(worker, stack.names, state.step, factor.count_directions(), self.get_rank(state), nonzero)
+        # Their memory traffic is already counted in the elementwise update.
+        matmul = replace(self._matmul_cost(stack, state, worker), numbers=0.0)
+        await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
         """Return the matmul dtype that the timing model assumes: bfloat16 for bfloat16 state, else ``x.dtype``."""
@@ -539,10 +479,3 @@ def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
 
     stack = Stack.of(("a", "b"), (96, 48), 48, 2, MeshShape(2, 2), rule.matrix_decay)
     return bool(run_first_possible(rule, stack, compare))
-
-
-def _add_residual(grad: Tensor, residual: Tensor, in_place: bool) -> Tensor:
-    if not in_place:
-        return grad + residual
-    # Before their first step, stacked replicas share one residual.
-    return residual.add_(grad) if residual.shape == grad.shape else grad.add_(residual)
