@@ -16,7 +16,7 @@ SendFn: TypeAlias = "Callable[[int, int, int, Callable[[], None]], None]"
 
 
 @dataclass(slots=True, eq=False)
-class _Offer:
+class _PostedSend:
     """A message that is ready to be sent; ``behind`` holds the "ready to receive" notifications queued behind it."""
 
     source: int
@@ -45,31 +45,31 @@ class Rendezvous:
         self._send = send
         self._skew = apart
         #: Per receiver, in order: sends without a matching notification, and notifications without a matching send.
-        self._offers: dict[int, list[_Offer]] = defaultdict(list)
+        self._sends: dict[int, list[_PostedSend]] = defaultdict(list)
         self._notifications: dict[int, list[ReceiveOp]] = defaultdict(list)
         #: The most recently started message between two workers, until it arrives.
-        self._in_flight: dict[tuple[int, int], _Offer] = {}
+        self._in_flight: dict[tuple[int, int], _PostedSend] = {}
 
     def post_send(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
         """Post a send, which starts once the receiver has posted a matching receive."""
-        offer = _Offer(source, op, arrived)
+        posted = _PostedSend(source, op, arrived)
         notification = next((one for one in self._notifications[op.to] if one.matches(source, op.tag)), None)
         if notification is None:
-            self._offers[op.to].append(offer)
+            self._sends[op.to].append(posted)
             return
         self._notifications[op.to].remove(notification)
         if notification.source is None:  # a wildcard receiver must first be notified of the sender, and then replies
             latency = self._network.route(source, op.to).ack_latency
-            self._carrier.call_at(self._carrier.now + latency, partial(self._accept, op.to, offer))
+            self._carrier.call_at(self._carrier.now + latency, partial(self._accept, op.to, posted))
         else:
-            self._start(offer)
+            self._start(posted)
 
     def post_receive(self, receiver: int, op: ReceiveOp) -> None:
         """Post a receive and notify the sender."""
-        offer = next((offer for offer in self._offers[receiver] if op.matches(offer.source, offer.op.tag)), None)
-        if offer is not None:
-            self._offers[receiver].remove(offer)
-            self._accept(receiver, offer)
+        posted = next((posted for posted in self._sends[receiver] if op.matches(posted.source, posted.op.tag)), None)
+        if posted is not None:
+            self._sends[receiver].remove(posted)
+            self._accept(receiver, posted)
         elif op.source is None or self._is_within_skew(receiver, op.source):
             self._notifications[receiver].append(op)
         else:
@@ -77,26 +77,26 @@ class Rendezvous:
 
     def release(self) -> None:
         """Start all sends that still wait for their receiver to post a matching receive."""
-        for receiver in sorted(self._offers):
-            for offer in self._offers.pop(receiver):
-                self._start(offer)
+        for receiver in sorted(self._sends):
+            for posted in self._sends.pop(receiver):
+                self._start(posted)
 
     def _is_within_skew(self, sender: int, recipient: int) -> bool:
         return self._network.route(sender, recipient).ack_latency < self._skew
 
-    def _accept(self, receiver: int, offer: _Offer) -> None:
-        if self._is_within_skew(receiver, offer.source):
+    def _accept(self, receiver: int, posted: _PostedSend) -> None:
+        if self._is_within_skew(receiver, posted.source):
             # The message starts before its sender can send any notification.
-            self._in_flight[offer.source, receiver] = offer
-        self._notify(receiver, offer.source, partial(self._start, offer))
+            self._in_flight[posted.source, receiver] = posted
+        self._notify(receiver, posted.source, partial(self._start, posted))
 
     def _on_notification(self, receiver: int, op: ReceiveOp) -> None:
-        offer = next((offer for offer in self._offers[receiver] if op.matches(offer.source, offer.op.tag)), None)
-        if offer is None:
+        posted = next((posted for posted in self._sends[receiver] if op.matches(posted.source, posted.op.tag)), None)
+        if posted is None:
             self._notifications[receiver].append(op)
         else:
-            self._offers[receiver].remove(offer)
-            self._start(offer)
+            self._sends[receiver].remove(posted)
+            self._start(posted)
 
     def _notify(self, sender: int, recipient: int, on_delivery: Callable[[], None]) -> None:
         blocking = self._in_flight.get((sender, recipient))
@@ -105,13 +105,13 @@ class Rendezvous:
         else:
             blocking.behind.append(on_delivery)
 
-    def _start(self, offer: _Offer) -> None:
-        self._in_flight[offer.source, offer.op.to] = offer
-        self._send(offer.source, offer.op.to, offer.op.payload_bytes, partial(self._arrive, offer))
+    def _start(self, posted: _PostedSend) -> None:
+        self._in_flight[posted.source, posted.op.to] = posted
+        self._send(posted.source, posted.op.to, posted.op.payload_bytes, partial(self._arrive, posted))
 
-    def _arrive(self, offer: _Offer) -> None:
-        if self._in_flight.get((offer.source, offer.op.to)) is offer:
-            del self._in_flight[offer.source, offer.op.to]
-        offer.arrived()
-        for on_delivery in offer.behind:
+    def _arrive(self, posted: _PostedSend) -> None:
+        if self._in_flight.get((posted.source, posted.op.to)) is posted:
+            del self._in_flight[posted.source, posted.op.to]
+        posted.arrived()
+        for on_delivery in posted.behind:
             on_delivery()
