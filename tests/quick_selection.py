@@ -2,6 +2,7 @@
 
 As a pytest plugin, this module records the seconds and the executed lines of each test and shared fixture. As a script,
 it writes ``deferred.txt``, whose tests move to the slow suite. A new test is not listed, and so starts as quick.
+To keep a test quick, add it to :data:`REQUIRED`, because the next selection overwrites any edit of the list.
 """
 
 import heapq
@@ -33,6 +34,17 @@ REQUIRED = (
     "tests/schedules/pipeline/test_synchronous.py::test_training_equals_that_of_the_unstaged_model",
     "tests/planner/test_expert_parallel.py::test_workers_keep_their_state_and_flops_but_only_their_own_experts",
     "tests/runs/retime/test_unsent_averages.py::test_the_exchange_is_the_runs_own_synchronization_or_an_all_reduce",
+    "tests/parallelism/test_streaming.py::test_an_offloaded_module_can_still_train_whole",
+    "tests/parallelism/test_streaming.py::test_each_worker_keeps_its_thread",
+    "tests/parallelism/test_streaming.py::test_layers_that_forward_freezes_and_thaws_train_as_in_a_plain_loop",
+    "tests/parallelism/test_streaming.py::test_the_command_that_resumes_a_failed_streamed_run_turns_streaming_of",
+    "tests/workloads/test_model_store.py",
+    "tests/machine/test_tempdirs.py::test_a_",
+    "tests/machine/test_tempdirs.py::test_what_a_killed_owner_left",
+    "tests/program/test_mapped_tensors.py",
+    "tests/timing/test_drawn_shortcuts.py::test_shortcuts_and_results_of_other_bandwidths_change_no_time",
+    "tests/timing/test_drawn_shortcuts.py::test_results_of_other_latencies_change_no_time",
+    "tests/results/reporting/test_drawn_reports.py::test_a_report_agrees_with_retimings",
     "tests/history/",
     "tests/ray/test_engine.py",
     "tests/launcher/test_steps.py::test_each_",

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests import quick_selection, sampling
 from tests.changed_tests import select_tests
 from tests.quick_selection import choose_tests
 
@@ -50,3 +51,11 @@ def test_the_quick_suite_buys_the_most_new_lines_and_pays_a_fixture_once():
     }
     chosen = {test.partition("::")[2] for test in choose_tests(records, budget=5.5)}
     assert chosen == {"required", "cheap_core", "first_user", "second_user", "broad"}
+
+
+def test_required_tests_exist_and_are_not_deferred():
+    assert [test for test in sampling.DEFERRED if test.startswith(quick_selection.REQUIRED)] == []
+    for required in quick_selection.REQUIRED:
+        path, _, name = required.partition("::")
+        assert (quick_selection.ROOT / path).exists()
+        assert not name or f"def {name}" in (quick_selection.ROOT / path).read_text("utf-8")

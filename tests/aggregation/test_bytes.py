@@ -285,6 +285,6 @@ GOLDEN: dict[str, tuple[Compression, int]] = {
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("key", GOLDEN)
-def test_golden_numbers_of_card_20(key: str) -> None:
+def test_bytes_equal_hand_computed_values(key: str) -> None:
     method, golden = GOLDEN[key]
     assert sent_by_one(method) == golden

@@ -10,7 +10,9 @@ GOLDEN = [(768, 384, 1034880, 2064384, 1161216, 258048), (768, 96, 258720, 32256
 
 
 @pytest.mark.parametrize(("side", "r", "dion", "gram", "all_to_all_qr", "muon"), GOLDEN)
-def test_byte_forms_give_card_20(side: int, r: int, dion: int, gram: int, all_to_all_qr: int, muon: int) -> None:
+def test_byte_forms_give_hand_computed_values(
+    side: int, r: int, dion: int, gram: int, all_to_all_qr: int, muon: int
+) -> None:
     case = byte_crossovers.Case(side, side, 1, 8)
     names = ("Dion", "Orth-Dion, one Gram", "Orth-Dion, all-to-all QR", "Muon, all-to-all")
     sent = [byte_crossovers.METHODS[name](case, r) for name in names]

@@ -65,7 +65,7 @@ def test_coarse_scales_do_not_cut_the_largest_number_off(name: str) -> None:
         assert (found - x).abs().max() <= step
 
 
-def test_the_shifted_lattice_is_as_the_card_writes_it() -> None:
+def test_the_shifted_lattice_equals_its_formula() -> None:
     x = spread(25, dtype=torch.float64)
     noise = seeded()()
     shifts = noise((3,)).double() - 0.5

@@ -109,7 +109,7 @@ def plain_sparseloco(x: Tensor, chunk: int, k: int) -> Tensor:
 
 
 @pytest.mark.parametrize("length", [20, 60, 75])
-def test_sparseloco_is_as_the_card_writes_it(length: int) -> None:
+def test_sparseloco_equals_its_formula(length: int) -> None:
     x = spread(length, dtype=torch.float64)
     found = codec_named("sparseloco(k=7, chunk=20)").round_trip(x)
     torch.testing.assert_close(found, plain_sparseloco(x, 20, 7), rtol=1e-5, atol=1e-5)

@@ -40,7 +40,7 @@ GOLDEN = [
 
 
 @pytest.mark.parametrize(("m", "n", "r", "dion", "gram", "by_owners", "low_rank"), GOLDEN)
-def test_closed_forms_give_the_golden_numbers_of_card_20(
+def test_closed_forms_give_hand_computed_values(
     m: int, n: int, r: int, dion: int, gram: int, by_owners: int, low_rank: int | None
 ) -> None:
     """F = 8, Rp = 2: a stack of eight matrices, divided by eight. test_invariants.py holds all rules to these forms."""
@@ -78,7 +78,7 @@ class Lone(Coroutines):
 
 
 @pytest.mark.slow
-def test_rules_send_the_golden_numbers_of_card_20(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rules_send_the_hand_computed_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     m, n, r, dion, gram, by_owners, low_rank = GOLDEN[1]
     # those of gradients and of Muon, which are as large
     base, all_to_all, gather, full = 1032192, 258048, 1032192, 147456

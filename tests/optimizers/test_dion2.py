@@ -178,7 +178,7 @@ def test_bytes_in_closed_form(mesh: MeshShape, count: int, shape: tuple[int, int
     assert got.sent(factors=4, statistics=4) == pytest.approx(form(*shape, count, mesh), rel=1e-12)
 
 
-def test_bytes_of_card_4_for_a_square_of_768() -> None:
+def test_bytes_of_a_square_matrix_of_768() -> None:
     """F = 8 and alpha = 1/4: about 4 (F-1)/F^2 alpha mn bytes of bf16, a quarter of Muon's."""
     form = submatrix(0.25)
     assert form(768, 768, 8, MeshShape(1, 8)) / 8 * 2 / 4 == 4 * 7 / 64 * 0.25 * 768 * 768 == 258048 / 4

@@ -232,7 +232,7 @@ BYTES = {
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(4, 1), MeshShape(2, 2), MeshShape(3, 1)], ids=str)
 @pytest.mark.parametrize("name", BYTES)
-def test_bytes_are_those_of_the_card(engine: str, mesh: MeshShape, name: str) -> None:
+def test_bytes_equal_the_closed_form(engine: str, mesh: MeshShape, name: str) -> None:
     """Messages of real matrices only, beside what Muon's form sends; in the ledger of the real engines."""
     rule = EXCHANGES[name].model_copy(update={"form": "owner"})
     outcome = train(Real(engine, "fp64", 1), mesh, rule, PARAMETERS, GRADIENT, steps=1)

@@ -39,6 +39,8 @@ def choose_style_indices(labels: Sequence[str]) -> list[int]:
     [3, 1, 0, 4, 2]
     >>> choose_style_indices(["Orth-Dion d/4", "AdaDion", "Streaming DiLoCo with Muon", "Muon (all-to-all)"])
     [3, 0, 5, 1]
+    >>> choose_style_indices(["SparseLoCo", "MuLoCo", "DiLoCo"])
+    [8, 6, 4]
     """
     owners: dict[int, str] = {}
     for label in sorted(labels, key=lambda label: label not in _RESERVED_STYLES):

@@ -67,3 +67,10 @@ def test_the_longer_of_arithmetic_and_traffic_hides_most_of_the_shorter(flops, o
 def test_a_fused_loss_accesses_the_logits_less_often():
     software = SOFTWARE._replace(logit_accesses=1.0)
     assert estimate(software=software, activations=8, logits=4) == pytest.approx(1 + 0.2)
+
+
+def test_the_default_float8_factor_is_the_fitted_one():
+    op = ComputeOp(1000, format="float8", operators=PassOperators())
+    assert OperatorModel(GPU, SOFTWARE, 40).estimate_seconds(op) == pytest.approx(
+        0.93 * 1.6 * 1000 / (0.5 * 2000) / 0.8
+    )
