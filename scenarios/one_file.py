@@ -38,8 +38,9 @@ SEED = 0
 STEPS = 40
 MATRIX_LR = 0.02
 ADAMW_LR = 0.01
+BETAS = (0.9, 0.95)
 #: The fraction of the momentum's low-rank approximation that a step removes from it.
-BETA = 0.05
+FEEDBACK = 0.05
 #: The speed of a simulated worker, about that of one CPU core.
 FLOPS_PER_SECOND = 40e9
 FIGURE = Path("runs/one_file.png")
@@ -59,7 +60,6 @@ class Transfer(NamedTuple):
     bytes_per_round: float
 
 
-@ray.remote(num_cpus=0)
 class MeetingPoint:
     """The place where the workers of one process group exchange tensors."""
 
@@ -163,7 +163,7 @@ class OrthDion:
         for x, momentum, u, w, v in zip(weights, self.momenta, lefts, rights, self.bases, strict=True):
             _, rows, columns = x.shape
             x -= MATRIX_LR * math.sqrt(rows * self.shards.size / columns) * v @ u.mT
-            momentum -= BETA * w @ u.mT  # error feedback: what the factors miss stays for later steps
+            momentum -= FEEDBACK * w @ u.mT  # error feedback: what the factors miss stays for later steps
 
     def _orthonormalize(self, stacks: list[Tensor]) -> list[Tensor]:
         """Return the Q of sharded matrices W = Q R by Cholesky QR, which sends only the r x r matrices W^T W."""
@@ -186,7 +186,6 @@ class StepRecord(NamedTuple):
     transfers: list[Transfer]
 
 
-@ray.remote(num_cpus=1)
 class Worker:
     """One rank of the job. It holds only its rows of each parameter, and their optimizer state."""
 
@@ -201,7 +200,7 @@ class Worker:
 
         # Orth-Dion trains the hidden matrices, in stacks of one shape. AdamW trains the embedding, head and norms.
         self.stacks: dict[tuple[int, ...], list[str]] = defaultdict(list)
-        self.others = []
+        self.others: list[str] = []
         for spec in (spec for unit in self.task.units for spec in unit.params):
             (self.stacks[spec.shape] if spec.role == "matrix" else self.others).append(spec.name)
         self.weights = self._stack(self.params)
@@ -212,7 +211,7 @@ class Worker:
             for (rows, _), names in self.stacks.items()
         ]
         self.orth_dion = OrthDion(self.weights, bases, self.shards, self.replicas)
-        self.adamw = torch.optim.AdamW(map(self.params.get, self.others), ADAMW_LR, (0.9, 0.95), weight_decay=0)
+        self.adamw = torch.optim.AdamW([self.params[name] for name in self.others], ADAMW_LR, BETAS, weight_decay=0)
 
     def step(self, step: int) -> StepRecord:
         """Train on this worker's batch of a step, which is counted from 1."""
@@ -226,12 +225,12 @@ class Worker:
             whole.update({name: x.requires_grad_() for name, x in zip(names, gathered, strict=True)})
 
         loss = self.task.loss(whole, self.task.batch(self.index, step))
-        loss.backward()
+        whole_grads = dict(zip(whole, torch.autograd.grad(loss, [*whole.values()]), strict=True))
 
         # Each shard receives its rows of the replica's mean gradient.
         grads = {}
         for names in reversed(units):
-            sums = self.shards.reduce_scatter([whole[name].grad for name in names])
+            sums = self.shards.reduce_scatter([whole_grads[name] for name in names])
             grads.update({name: total / self.shards.size for name, total in zip(names, sums, strict=True)})
 
         # Only AdamW needs the mean gradient of all replicas.
@@ -258,11 +257,13 @@ class Worker:
 def train(replicas: int, shards: int, rank: int, steps: int = STEPS) -> list[StepRecord]:
     """Return each step's mean loss, with the FLOPs and transfers of one worker. All workers have the same."""
     count = replicas * shards
+    meeting_actor: Any = ray.remote(num_cpus=0)(MeetingPoint)
+    worker_actor: Any = ray.remote(num_cpus=1)(Worker)
     with keep_connected(None, count):
-        by_replica = [MeetingPoint.remote(shards) for _ in range(replicas)]
-        by_shard = [MeetingPoint.remote(replicas) for _ in range(shards)]
+        by_replica = [meeting_actor.remote(shards) for _ in range(replicas)]
+        by_shard = [meeting_actor.remote(replicas) for _ in range(shards)]
         workers = [
-            Worker.remote(index, replicas, shards, rank, [by_replica[index // shards], by_shard[index % shards]])
+            worker_actor.remote(index, replicas, shards, rank, [by_replica[index // shards], by_shard[index % shards]])
             for index in range(count)
         ]
         records = []

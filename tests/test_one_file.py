@@ -22,7 +22,7 @@ def script(cluster):
 
 def run_package(replicas, shards, rank, folder):
     auxiliary = {"name": "adamw", "lr": one_file.ADAMW_LR}
-    optimizer = {"lr": one_file.MATRIX_LR, "rank": rank, "form": "momentum", "beta": one_file.BETA}
+    optimizer = {"lr": one_file.MATRIX_LR, "rank": rank, "form": "momentum", "beta": one_file.FEEDBACK}
     scenario = simdist.Scenario(
         steps=STEPS,
         seed=one_file.SEED,

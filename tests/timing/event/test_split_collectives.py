@@ -3,15 +3,17 @@
 import pytest
 
 import simdist
+from simdist.communication.algorithms import Auto, Direct, Ring
 
 
-def test_a_split_collective_starts_with_its_first_part_and_has_the_largest_parts_algorithm(tmp_path):
+def test_a_split_collective_starts_with_its_first_part_and_has_the_largest_parts_algorithm(tmp_path, monkeypatch):
+    monkeypatch.setattr(Auto, "choose", lambda self, op, size, *_: Ring() if size > 1000 else Direct())
     settings = {
         "steps": 1,
         "workload": {"name": "byte_gpt", "width": 32, "depth": 2, "context": 8, "batch": 1, "validation_batches": 1},
         "optimizer": {"name": "sgd", "lr": 0.1},
         "mesh": {"replicas": 4},
-        "network": {"topology": "star", "bandwidth": "100Mbit/s", "latency": "200us", "collectives": "mpi"},
+        "network": {"topology": "star", "bandwidth": "100Mbit/s", "latency": "200us", "collectives": "auto"},
         "overlap": {"policy": "ddp", "bucket": 51_000, "first_bucket": 2_000},
     }
     ledgers = [
