@@ -83,6 +83,7 @@ nav:
           - docs/upgrading.md
           - docs/architecture.md
           - CONTRIBUTING.md
+          - docs/releasing.md
           - SECURITY.md
           - CHANGELOG.md
   - Results:
