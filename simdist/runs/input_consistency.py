@@ -129,11 +129,13 @@ class DriverInputs:
 
     @contextmanager
     def explain_errors(self) -> Iterator[None]:
-        """Name this node, and the commit or upload that it lacks, if that is why the block fails."""
+        """Name this node, and the library, commit or upload that it lacks, if that is why the block fails."""
         try:
             with explain_missing_uploads():
                 yield
         except InputError:
+            if self.start is not None:
+                check_libraries((self.start.place, self.start.libraries), format_node_name())
             check_commits(self.commits, format_node_name())
             raise
 

@@ -16,7 +16,7 @@ from simdist import Scenario
 from simdist.errors import InputError
 from simdist.runs import start_state, user_state
 from simdist.runs.builders import build_task
-from simdist.runs.input_consistency import hash_inputs
+from simdist.runs.input_consistency import DriverInputs, hash_inputs
 from simdist.runs.observers import SweepObserver
 from simdist.runs.start_state import StartState, check_start, describe_start
 from simdist.runs.sweep.runner import review_points
@@ -143,6 +143,14 @@ def test_only_the_libraries_that_compute_are_compared():
     sys.modules["layers"].__version__ = "1.1"
     with pytest.raises(InputError, match=r"layers 1\.0 on node A; layers 1\.1 on node B"):
         compare(expected, scenario)
+
+
+def test_a_failed_build_names_the_library_whose_version_differs():
+    scenario = make_scenario()
+    start = replace(build(scenario, "the driver"), libraries={"pytest": "0.1"})
+    inputs = replace(DriverInputs.from_scenario(scenario, None), start=start)
+    with pytest.raises(InputError, match=r"pytest 0\.1"), inputs.explain_errors():
+        raise InputError("workload.config")
 
 
 def test_the_data_is_hashed_without_the_model(monkeypatch):

@@ -7,7 +7,7 @@ from simdist.communication.algorithms import Auto, Direct, Ring
 
 
 def test_a_split_collective_starts_with_its_first_part_and_has_the_largest_parts_algorithm(tmp_path, monkeypatch):
-    monkeypatch.setattr(Auto, "choose", lambda self, op, size, *_: Ring() if size > 1000 else Direct())
+    monkeypatch.setattr(Auto, "choose", lambda self, op, size, *_: Ring() if size > 40_000 else Direct())
     settings = {
         "steps": 1,
         "workload": {"name": "byte_gpt", "width": 32, "depth": 2, "context": 8, "batch": 1, "validation_batches": 1},
