@@ -13,10 +13,12 @@ import importlib
 import importlib.util
 import inspect
 import linecache
+import os
 import pkgutil
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Generic, TypeVar, cast
@@ -57,17 +59,23 @@ def _find_script_siblings(names: Iterable[str] = ()) -> dict[str, Path]:
         return {}
     try:
         folder = script.parent if script else Path.cwd()
-    except OSError:  # the working directory was deleted
+        # A folder with a virtual environment contains thousands of other modules' files.
+        local = {entry.removesuffix(".py") for entry in os.listdir(folder)} - {"simdist", MAIN}
+    except OSError:  # the folder was deleted
         return {}
-    prefix = str(folder)
     found = {}
     modules = sys.modules.copy()  # a tracker may import in another thread
-    for name in names or modules:
-        file = str(vars(module).get("__file__") if type(module := modules.get(name)) is ModuleType else None)
-        is_candidate = file.startswith(prefix) and name.partition(".")[0] not in ("simdist", MAIN)
-        if is_candidate and Path(file) in _list_module_files(folder, name):
-            found[name] = Path(resolve_absolute_path(file))
+    for name in [name for name in names or modules if name.partition(".")[0] in local]:
+        file = vars(module).get("__file__") if type(module := modules.get(name)) is ModuleType else None
+        if file and (resolved := _resolve_sibling(folder, name, str(file))):
+            found[name] = resolved
     return found
+
+
+@cache
+def _resolve_sibling(folder: Path, name: str, file: str) -> Path | None:
+    """Return the absolute path of a module's file, if the module was imported from ``folder``."""
+    return Path(resolve_absolute_path(file)) if Path(file) in _list_module_files(folder, name) else None
 
 
 def _list_module_files(folder: Path, name: str) -> tuple[Path, Path]:

@@ -126,3 +126,18 @@ def test_a_script_recognizes_the_runs_that_it_saved_by_module(folder, monkeypatc
     forget_modules()
     with pytest.raises(InputError, match=r"my_sibling\.py:Mine"):
         sweep([0])
+
+
+def test_the_modules_of_a_virtual_environment_in_the_folder_are_not_examined(monkeypatch, tmp_path):
+    for name, file in {"installed_one": ".venv/installed_one.py", "own_one": "own_one.py"}.items():
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).touch()
+        module = type(sys)(name)
+        module.__file__ = str(tmp_path / file)
+        monkeypatch.setitem(sys.modules, name, module)
+    examined = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(registry, "find_main_file", lambda: None)
+    monkeypatch.setattr(registry, "_resolve_sibling", lambda folder, name, file: examined.append(name))
+    registry.find_loaded_files()
+    assert examined == ["own_one"]
