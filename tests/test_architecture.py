@@ -108,13 +108,14 @@ PACKAGES = {
 
 #: The only files that may import each library.
 LIBRARY_USERS: dict[str, tuple[str, ...]] = {
-    "ray": ("simdist/ray/*.py", "simdist/launcher/driver/script_hosts.py"),
+    "ray": ("simdist/ray/*.py", "simdist/launcher/driver/script_hosts.py", "scenarios/one_file.py"),
     "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
     "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
     "matplotlib": (
         "simdist/results/figures/*.py",
         "simdist/commands/plan_figure.py",
         "analysis/*.py",
+        "scenarios/one_file.py",
         "scenarios/published_at_scale.py",
     ),
     "pyarrow": ("simdist/results/*.py", "simdist/files/record_readers.py", "simdist/files/loss_readers.py"),

@@ -15,24 +15,37 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
 from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.zero_padding import mark_nonzero_matrices
-from simdist.optimizers.base import Rule, Stack
-from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorResult
+from simdist.optimizers.base import Stack
+from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.variant import LowRankVariant
 from simdist.program import Worker
 
-if TYPE_CHECKING:
-    from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+
+class PowerIteration(Protocol):
+    """The parts of :class:`~.power_iteration.LowRankOptimizer` that the callers share."""
+
+    def plan(self) -> LowRankVariant: ...
+    def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor: ...
+    def update_size(self, stack: Stack, state: Any) -> float | Tensor: ...
+    def _make_factor_context(self, stack: Stack, worker: Worker, guess: Decide | None) -> FactorContext: ...
+    def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor: ...
+    async def _factors(
+        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None
+    ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]: ...
+    async def _record_descent(
+        self, stack: Stack, x: Tensor, state: Any, worker: Worker, factor: FactorResult, nonzero: Tensor
+    ) -> None: ...
 
 
 async def step_in_place(
-    rule: LowRankOptimizer, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    rule: PowerIteration, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
 ) -> Any:
     """Overwrite the weights ``x``, the residual and perhaps ``grad``, and return the new state."""
     basis_dtype = state.basis.dtype
@@ -61,7 +74,7 @@ class PendingDescent(NamedTuple):
         factor: holds the normalized W as ``factor.update``; the weights move along ``factor.update @ u^T``.
     """
 
-    rule: Rule
+    rule: PowerIteration
     variant: LowRankVariant
     scale: float
     stack: Stack
@@ -87,7 +100,7 @@ class PendingDescent(NamedTuple):
 
 
 async def begin_descent(
-    rule: LowRankOptimizer,
+    rule: PowerIteration,
     stack: Stack,
     grads: Sequence[Tensor],
     state: Any,
@@ -109,7 +122,7 @@ async def begin_descent(
 
 
 async def _recompute_right_factor(
-    rule: LowRankOptimizer, stack: Stack, w: Tensor, basis: Tensor, worker: Worker
+    rule: PowerIteration, stack: Stack, w: Tensor, basis: Tensor, worker: Worker
 ) -> FactorResult:
     right = RIGHT_FACTORS[rule.plan().right.right_factor]
     assert not isinstance(right, ExactFactorMethod), "it does not guess"
