@@ -102,10 +102,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     """Stop the embedded Ray before a file that does not share it. The fork server stays, to speed up later starts."""
-    if nextitem is not None and nextitem.path != item.path:
-        # Building a user's module collects garbage, which would otherwise scan every library that a test has imported.
-        gc.collect()
-        gc.freeze()
     keep = nextitem is not None and (nextitem.path == item.path or nextitem.path in _on_ray)
     if keep:
         return
