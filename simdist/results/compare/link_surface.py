@@ -26,6 +26,8 @@ from simdist.results.io.schemas import Column
 ACCURACY = 0.03
 #: The error that is accepted on a simulated link.
 _TOLERANCE = 0.02
+#: Planes that match every simulation this closely are taken to be the time's own.
+_EXACT_TOLERANCE = 1e-3
 #: Transfers that contend make a time dip where they begin to outlast the compute. Every fit therefore checks the links
 #: on which the transfer has these shares of the time without latency, and the latency has these shares of the whole.
 _TRANSFER_SHARES = np.arange(1, 7) / 7
@@ -115,8 +117,15 @@ class _Fitter:
                 patches.append(patch)
             else:
                 pending += self._halve(borders)
+            if not pending or len(self._times) >= limit:
+                # Later regions have simulated further links on the borders of earlier ones.
+                refuted = [index for index, patch in enumerate(patches) if not self._agrees(patch)]
+                pending += (patches.pop(index).borders for index in reversed(refuted))
         unknown = np.full((1, 3, len(next(iter(self._times.values())))), np.nan)
         return [*patches, *(Patch(borders, unknown) for borders in pending)]
+
+    def _agrees(self, patch: Patch) -> bool:
+        return not any(self._compare(patch, link).any() for link in self._list_known(patch.borders))
 
     def _halve(self, borders: Column) -> list[Column]:
         shares = self._list_corners(borders) * self._scale
@@ -128,8 +137,7 @@ class _Fitter:
     def _fit_flat(self, borders: Column) -> Patch | None:
         """Return one plane if that suffices. Unlike tangents, it is not misled by small ripples."""
         corners = self._list_corners(borders)
-        middles = (corners + np.roll(corners, 1, axis=0)) / 2
-        for checks in (corners, [corners.mean(axis=0)], middles):
+        for checks in (corners, [corners.mean(axis=0)], _list_middles(corners)):
             links = [*dict.fromkeys([*self._list_known(borders), *map(self._round, checks)])]
             times = np.array([*map(self._measure, links)])
             terms = build_terms(*np.array(links).T) * self._scale
@@ -154,10 +162,13 @@ class _Fitter:
         return patch
 
     def _list_checks(self, patch: Patch) -> Iterator[Link]:
-        """Yield the corners of each plane's cell, and then the cells' centers."""
+        """Yield the corners of each plane's cell, then the cells' centers, and perhaps the middles of their edges."""
         planes = patch.planes[..., 0]
-        cells = [self._list_corners([*patch.borders, *(plane - planes)]) for plane in planes]
-        return map(self._round, chain(*cells, (cell.mean(axis=0) for cell in cells if len(cell))))
+        cells = [cell for plane in planes if len(cell := self._list_corners([*patch.borders, *(plane - planes)]))]
+        yield from map(self._round, chain(*cells, (cell.mean(axis=0) for cell in cells)))
+        # Where transfers contend, a time is curved, and its error can be largest between the corners.
+        if any(self._compare(patch, link, _EXACT_TOLERANCE)[0] for link in self._list_known(patch.borders)):
+            yield from map(self._round, chain(*map(_list_middles, cells)))
 
     def _list_known(self, borders: Column) -> list[Link]:
         """Return the simulated links of a region, first those whose tangents need no further simulation."""
@@ -182,11 +193,11 @@ class _Fitter:
             self._times[link] = self._simulate(*link)
         return self._times[link]
 
-    def _compare(self, patch: Patch, link: Link) -> Column:
+    def _compare(self, patch: Patch, link: Link, tolerance: float = _TOLERANCE) -> Column:
         """Return 1 for each time of a patch that is too high on a link, -1 if it is too low, and otherwise 0."""
         times = self._measure(link)
         errors = patch.evaluate(np.array([1.0, 1 / link[0], link[1]])) - times
-        return np.asarray(np.sign(errors) * (abs(errors) > _TOLERANCE * times))
+        return np.asarray(np.sign(errors) * (abs(errors) > tolerance * times))
 
     def _find_tangent(self, link: Link) -> Column:
         """Return the planes through a link and two close neighbors: [3, times]."""
@@ -199,6 +210,11 @@ class _Fitter:
             waits = (self._measure((rate, other_latency)) - times) / (other_latency - latency)
             self._tangents[link] = np.array([times - bits / rate - waits * latency, bits, waits])
         return self._tangents[link]
+
+
+def _list_middles(corners: Column) -> Column:
+    """Return the middle of each edge of a polygon."""
+    return (corners + np.roll(corners, 1, axis=0)) / 2
 
 
 def _fit_minimax(terms: Column, times: Column) -> Column:

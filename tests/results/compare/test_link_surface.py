@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from simdist.results.compare import link_surface
 from simdist.results.compare.link_surface import ACCURACY, build_terms, fit_patches, interpolate_times
 
 
@@ -58,3 +59,33 @@ def test_the_least_of_several_times_is_unknown_only_where_one_of_them_is(is_regu
     errors = abs(interpolate_times(patches, build_terms(*links.T), [0])[:, 0] / exact - 1)
     assert np.nanmax(errors) < ACCURACY
     assert np.isnan(errors).any() != is_regular
+
+
+@pytest.mark.parametrize("limit", [60, 300])
+@pytest.mark.parametrize("seed", range(4))
+def test_no_patch_contradicts_a_link_that_a_later_patch_simulated(seed, limit):
+    center, width = np.random.default_rng(seed).uniform((7.5, 0.1), (8.5, 0.5))
+    simulated = {}
+
+    def simulate(rate, latency):
+        dip = 0.2 * np.exp(-(((np.log10(rate) - center) / width) ** 2))
+        simulated[rate, latency] = (1 + 1e8 / rate + 30 * latency) * (1 - dip)
+        return np.array([simulated[rate, latency]])
+
+    patches = fit_patches(simulate, (1e6, 1e10), (0.0, 0.1), limit)
+    terms = build_terms(*np.array([*simulated]).T)
+    for patch in patches:
+        errors = patch.evaluate(terms)[:, 0] / [*simulated.values()] - 1
+        assert not (abs(errors[(terms @ patch.borders.T >= 0).all(axis=1)]) > 0.0201).any()
+
+
+@pytest.mark.parametrize("ripple", [0, 0.004])
+def test_the_edges_of_cells_are_checked_if_a_time_is_not_convex(ripple):
+    def simulate(rate, latency):
+        return np.array([max(1.0, 1e8 / rate, 100 * latency) * (1 - ripple * (3e6 < rate < 3e9))])
+
+    fitter = link_surface._Fitter(simulate, (1e6, 1e10), (0.0, 0.1))
+    [patch] = fitter.cover(100)
+    cell = fitter._list_corners([*patch.borders, *(patch.planes[0, :, 0] - patch.planes[..., 0])])
+    middles = [fitter._round((cell[index - 1] + cell[index]) / 2) for index in range(len(cell))]
+    assert all(link in fitter._times for link in middles) == bool(ripple)

@@ -29,6 +29,9 @@ from tests.runs import resumed_runs
 call = resumed_runs.call
 DRAWS = int(os.environ.get("SIMDIST_REPORT_DRAWS", "8"))
 QUICK_SEED = 1
+#: In these sweeps, transfers contend for small TCP windows, so that times are hard to interpolate.
+IRREGULAR_SEEDS = (100, 187)
+SEEDS = sorted({*range(DRAWS), *IRREGULAR_SEEDS})
 #: Times tie within 0.5%. Between the simulated bandwidths, a rival is looked for if it could lead by 5%.
 TIE = 1.0051
 HIDDEN_LEAD = 1.05
@@ -241,7 +244,7 @@ def check_api(report):
     check_time_figure(report, results.plot.time_vs_bandwidth(target=report.target))
 
 
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.slow] * (n != QUICK_SEED)) for n in range(DRAWS)])
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.slow] * (n != QUICK_SEED)) for n in SEEDS])
 def test_a_report_agrees_with_retimings(seed, call, tmp_path, monkeypatch):
     warnings.filterwarnings("ignore", category=UserWarning)  # on the drawn settings, and on unequal conditions
     sweep = draw_sweep(seed, tmp_path / "runs")
