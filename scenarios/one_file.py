@@ -1,4 +1,4 @@
-"""simdist in one file: Ray actors train a language model with FSDP and Orth-Dion, and a link turns bytes into seconds.
+"""The whole idea in one file: Ray actors train with FSDP and Orth-Dion, and a link turns their bytes into seconds.
 
 python scenarios/one_file.py
 python scenarios/one_file.py --replicas 2 --shards 4 --rank 16 --mbit 1000 --latency-ms 0.1
