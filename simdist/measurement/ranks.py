@@ -216,7 +216,7 @@ def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> di
     phases, use = _time_computation(scenario, mesh, window, is_alone=False)
     profiles = _gather(phases)
     if mesh.device_type != "cpu":
-        return {"profile": {phase: max(one[phase] for one in profiles) for phase in phases}, "ranks_per_core": 1.0}
+        return {"profile": _combine_phases(scenario, profiles, max), "ranks_per_core": 1.0}
     affinity = frozenset(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None
     pools = _gather(((platform.node(), affinity), count_cores()))
 
@@ -227,10 +227,22 @@ def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> di
     calls, collective_seconds, cpu_seconds = np.array(_gather(use)).T
     use = CpuUse(float(calls.mean()), float(collective_seconds.mean()), share_cores(cpu_seconds.tolist(), pools))
     return {
-        "profile": {phase: combine_ranks([one[phase] for one in profiles]) for phase in phases},
+        "profile": _combine_phases(scenario, profiles, combine_ranks),
         "ranks_per_core": combine_ranks([1.0] * len(pools)),
         "cpu": use._asdict(),
     }
+
+
+def _combine_phases(
+    scenario: Scenario, profiles: Sequence[Mapping[str, float]], combine: Callable[[list[float]], float]
+) -> dict[str, float]:
+    """Return the seconds of each phase for all ranks together, which ``combine`` computes from those of each."""
+    phases = {phase: combine([one[phase] for one in profiles]) for phase in profiles[0]}
+    if sends_buckets(scenario):
+        # The update is a difference of two jobs, so a rank with slow passes in the first has a fast update.
+        total = combine([sum(one.values()) for one in profiles])
+        phases["optimizer"] = max(0.0, total - phases["forward"] - phases["backward"])
+    return phases
 
 
 def _time_computation(

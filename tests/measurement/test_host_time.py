@@ -56,6 +56,13 @@ def test_the_update_bears_the_cost_of_the_overlap_policy(monkeypatch, policy, sh
     assert use == expected
 
 
+@pytest.mark.parametrize(("policy", "optimizer"), [("none", 7), ("dataflow", 11 - 3 - 5)])
+def test_an_overlapped_step_lasts_as_long_as_that_of_its_slowest_rank(policy, optimizer):
+    profiles = [{"forward": 3, "backward": 5, "optimizer": 2}, {"forward": 1, "backward": 3, "optimizer": 7}]
+    replicated = override(scenario(), {"mesh.replicas": 2, "overlap": policy})
+    assert ranks._combine_phases(replicated, profiles, max) == {"forward": 3, "backward": 5, "optimizer": optimizer}
+
+
 def test_the_host_time_lengthens_a_step_that_overlaps(tmp_path):
     measured = override(scenario(), {"mesh.replicas": 2, "overlap": "dataflow", "network.bandwidth": "1Mbit/s"})
     steps = []
