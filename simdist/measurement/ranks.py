@@ -238,11 +238,12 @@ def _combine_phases(
 ) -> dict[str, float]:
     """Return the seconds of each phase for all ranks together, which ``combine`` computes from those of each."""
     phases = {phase: combine([one[phase] for one in profiles]) for phase in profiles[0]}
-    if sends_buckets(scenario):
-        # The update is a difference of two jobs, so a rank with slow passes in the first has a fast update.
-        total = combine([sum(one.values()) for one in profiles])
-        phases["optimizer"] = max(0.0, total - phases["forward"] - phases["backward"])
-    return phases
+    # No rank waits for another between overlapped phases.
+    return _scale(phases, combine([sum(one.values()) for one in profiles])) if sends_buckets(scenario) else phases
+
+
+def _scale(phases: Mapping[str, float], total: float) -> dict[str, float]:
+    return {phase: seconds * total / sum(phases.values()) for phase, seconds in phases.items()}
 
 
 def _time_computation(
@@ -253,7 +254,9 @@ def _time_computation(
     if sends_buckets(scenario):
         # The policy's hooks begin the update within the backward pass, and have a cost of their own.
         overlapped, use = _time_steps(scenario, mesh, window, is_alone)
-        phases["optimizer"] = max(0.0, sum(overlapped.values()) - phases["forward"] - phases["backward"])
+        total = sum(overlapped.values())
+        phases["optimizer"] += max(0.0, total - sum(phases.values()))
+        phases = _scale(phases, total)  # the first job can be the slower one, for example through page faults
         if scenario.mesh.shards == 1:  # no call blocks, so the copies delay the step only if no core is free
             use = use._replace(collective_seconds=0.0)
     return phases, use

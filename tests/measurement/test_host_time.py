@@ -56,11 +56,20 @@ def test_the_update_bears_the_cost_of_the_overlap_policy(monkeypatch, policy, sh
     assert use == expected
 
 
-@pytest.mark.parametrize(("policy", "optimizer"), [("none", 7), ("dataflow", 11 - 3 - 5)])
-def test_an_overlapped_step_lasts_as_long_as_that_of_its_slowest_rank(policy, optimizer):
+def test_a_faster_overlapped_job_shortens_all_phases_alike(monkeypatch):
+    jobs = iter([{"forward": 2, "backward": 4, "optimizer": 2}, {"forward": 1, "backward": 2.5, "optimizer": 0.5}])
+    monkeypatch.setattr(ranks, "_time_steps", lambda *_: (next(jobs), CpuUse(0, 0, 0)))
+    replicated = override(scenario(), {"mesh.replicas": 2, "overlap": "dataflow"})
+    phases, _ = ranks._time_computation(replicated, None, None, is_alone=True)
+    assert phases == {"forward": 1, "backward": 2, "optimizer": 1}
+
+
+@pytest.mark.parametrize(("policy", "total"), [("none", 15), ("dataflow", 11)])
+def test_an_overlapped_step_lasts_as_long_as_that_of_its_slowest_rank(policy, total):
     profiles = [{"forward": 3, "backward": 5, "optimizer": 2}, {"forward": 1, "backward": 3, "optimizer": 7}]
     replicated = override(scenario(), {"mesh.replicas": 2, "overlap": policy})
-    assert ranks._combine_phases(replicated, profiles, max) == {"forward": 3, "backward": 5, "optimizer": optimizer}
+    phases = ranks._combine_phases(replicated, profiles, max)
+    assert [*phases.values()] == pytest.approx([seconds * total / 15 for seconds in (3, 5, 7)])
 
 
 def test_the_host_time_lengthens_a_step_that_overlaps(tmp_path):
