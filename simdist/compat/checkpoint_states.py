@@ -15,13 +15,13 @@ from simdist.errors import InputError
 from simdist.parallelism.replica import WorkerState
 
 if TYPE_CHECKING:
-    from simdist.engines.engine import Engine
+    from simdist.engines.checkpoint_state import StateSource
     from simdist.optimizers.param_groups import Assignment
     from simdist.parallelism.job import Job
     from simdist.results.io.checkpoints import Checkpoint
 
 
-def upgrade_states(checkpoint: Checkpoint, engine: Engine, job: Job) -> tuple[list[SerializedBlock], list[str]]:
+def upgrade_states(checkpoint: Checkpoint, engine: StateSource, job: Job) -> tuple[list[SerializedBlock], list[str]]:
     """Return a checkpoint's worker states in the current format, and notes on state that had to be reinitialized.
 
     Args:

@@ -45,10 +45,8 @@ def find_former_padding(run: Path, scenario: Scenario) -> dict[str, Any]:
     return {"mesh.send_padding": "shards"} if any(b" dummies" in file.read_bytes() for file in programs) else {}
 
 
-def needs_padding(run: Path, scenario: Scenario, job: Job) -> bool:
-    """Return whether the checkpoints of ``run`` predate the corrections and hold padded stacks."""
-    if not _has_old_checkpoints(run):
-        return False
+def has_uneven_stacks(scenario: Scenario, job: Job) -> bool:
+    """Return whether padding would add a matrix to any stack."""
     job = replace(job, pads_stacks=True)
     parts = [job.restrict_to_stage(index) for index in range(len(job.stages))] or [job]
     jobs = [scenario.schedule.averages(axis, part) for axis in ("shards", "replicas") for part in parts]
@@ -73,13 +71,14 @@ def has_padded_states(run: Path, scenario: Scenario) -> bool:
 
 def adopt_padding(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``saved`` scenario with the ``mesh.send_padding`` of ``wanted``, if resuming ``run`` decides it."""
-    if not _has_old_checkpoints(run) or wanted["mesh"].get("send_padding") is False:
+    if not has_old_checkpoints(run) or wanted["mesh"].get("send_padding") is False:
         return saved
     others = {key: value for key, value in saved["mesh"].items() if key != "send_padding"}
     return saved | {"mesh": others | {key: value for key, value in wanted["mesh"].items() if key == "send_padding"}}
 
 
-def _has_old_checkpoints(run: Path) -> bool:
+def has_old_checkpoints(run: Path) -> bool:
+    """Return whether ``run`` has checkpoints that predate the corrections."""
     environment = read_json_or_empty(run / "environment.json")
     is_old = PADDING_KEY in environment or infer_initial_revision(environment) < _SHARDS_REVISION
     return is_old and any(run.glob("checkpoints/*/manifest.json"))

@@ -47,8 +47,8 @@ def adopt_weighting(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any])
     return saved | {"workload": others | {key: x for key, x in wanted["workload"].items() if key == "average_tokens"}}
 
 
-def matches_old_records_hash(run: Path, task: object, environment: Mapping[str, Any]) -> bool:
-    """Return whether the records of ``task`` are those that ``run`` with this ``environment.json`` hashed."""
+def matches_old_records_hash(written: float, task: object, environment: Mapping[str, Any]) -> bool:
+    """Return whether the records of ``task`` are those that a run hashed, at the POSIX time ``written``."""
     from simdist.workloads.data.record_batches import RecordBatches
 
     data = getattr(task, "batches", None)
@@ -56,8 +56,8 @@ def matches_old_records_hash(run: Path, task: object, environment: Mapping[str, 
         return False
     with suppress(Exception):  # a template may raise anything about changed records
         # Templates wrote the local date, which runs did not store.
-        written = datetime.fromtimestamp((run / "environment.json").stat().st_mtime)
-        return any(_hash(data, written + timedelta(days)) == environment["data_sha256"] for days in (0, -1, 1))
+        date = datetime.fromtimestamp(written)
+        return any(_hash(data, date + timedelta(days)) == environment["data_sha256"] for days in (0, -1, 1))
     return False
 
 

@@ -66,10 +66,14 @@ def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) 
 
 
 def explain_old_hash(
-    run: Path, workload: Mapping[str, Any], task: object, environment: Mapping[str, Any]
+    written: float, workload: Mapping[str, Any], task: object, environment: Mapping[str, Any]
 ) -> str | None:
-    """Return a note if a run's data is unchanged, although its release gave it another hash than ``task`` has."""
-    if matches_old_records_hash(run, task, environment):
+    """Return a note if a run's data is unchanged, although its release gave it another hash than ``task`` has.
+
+    Args:
+        written: the POSIX time at which the run's ``environment`` was written.
+    """
+    if matches_old_records_hash(written, task, environment):
         return LABELS_NOTE
     return CORPUS_NOTE if matches_old_corpus_hash(workload, environment.get("data_sha256")) else None
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import IO, Any, Literal, NamedTuple, cast
+from typing import IO, Any, Literal, NamedTuple, Protocol, cast
 
 import torch
 
@@ -40,6 +40,12 @@ class SerializedBlock(NamedTuple):
 
     workers: range
     data: Archive
+
+
+class StateSource(Protocol):
+    """An engine, or the states that one has saved."""
+
+    def save(self) -> Iterator[SerializedBlock]: ...
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,8 @@ class EngineSettings(Settings):
             operations differ, as with adaptive ranks under a local-update schedule. Chosen automatically by default.
         streaming: Whether sharded workers gather one FSDP unit at a time, if the run allows it. Null does so if whole
             models would take more than half of the Ray actors' memory. ``simdist check`` shows the choice.
+        driver_builds: Whether the driver of a cluster builds the model that all nodes must match, instead of a node.
+            Null does so only in a single run whose model comes from your own code, if the driver is able to.
     """
 
     name: Literal["inline", "stacked", "ray"] = "inline"
@@ -56,8 +58,9 @@ class EngineSettings(Settings):
     chunk: PositiveInt | None = None
     lockstep: bool | None = None
     streaming: bool | None = None
+    driver_builds: bool | None = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"streaming", "transport"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"streaming", "transport", "driver_builds"})
 
     @model_validator(mode="after")
     def _reject_inapplicable_keys(self) -> EngineSettings:

@@ -105,6 +105,13 @@ class Actor:
             capacities.append(Capacity(f"{node}/{gpus[0]}", f"GPU {gpus[0]} of {name}", size))
         return capacities
 
+    def store_result(self, method: str) -> Any:
+        """Call a method, and return a reference to the dictionary that it returns, which the driver need not load."""
+        import ray
+
+        result = getattr(self, method)()
+        return ray.put(result) if isinstance(result, dict) else result
+
     def take_notices(self) -> list[str]:
         """Return the messages for the user that have arisen in this process."""
         return take_notices()
@@ -150,6 +157,7 @@ class ActorGroup:
         squeeze: share the available CPUs instead of raising if there are too few (see
             :class:`simdist.ray.placement.ActorPlacement`).
         shards: number of workers per replica; they communicate most, so they are placed on one node if possible.
+        placement, role: for actors that host no workers, where they run, and what they hold instead.
     """
 
     def __init__(
@@ -161,6 +169,9 @@ class ActorGroup:
         helps: str = "",
         squeeze: bool = False,
         shards: int = 1,
+        *,
+        placement: ActorPlacement | None = None,
+        role: str | None = None,
     ) -> None:
         self.blocks = blocks
         self._address = normalize_address(address)
@@ -168,7 +179,9 @@ class ActorGroup:
         self._threads = threads
         self._memory_advice = helps
         together = count_colocated_blocks(blocks, shards)
-        self._places = ActorPlacement(len(blocks), threads, device, self._address is None, squeeze, together)
+        is_embedded = self._address is None
+        self._places = placement or ActorPlacement(len(blocks), threads, device, is_embedded, squeeze, together)
+        self._role = role
         self._actors: list[Any] = []
         self._started_ray = False
         self._fork_server = contextlib.ExitStack()
@@ -181,7 +194,7 @@ class ActorGroup:
                 process, or the actors cannot be created.
             WorkersLost: if an actor or its node is lost during startup.
         """
-        self._started_ray = connect(self._address, len(self.blocks))
+        self._started_ray |= connect(self._address, len(self.blocks))
         if self._address is None and not has_user_connection():
             warn_if_crowded(len(self.blocks), self._threads)
         self._options = self._places.reserve()
@@ -375,6 +388,8 @@ class ActorGroup:
         return WorkersLost(f"{self._describe_actor(first)}, {loss}{more}")
 
     def _describe_actor(self, actor: int) -> str:
+        if self._role is not None:
+            return f"A Ray actor, which held {self._role}"
         block = self.blocks[actor]
         return f"Ray actor {actor}, which held workers {block[0]} to {block[-1]}"
 

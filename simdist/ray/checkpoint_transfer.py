@@ -203,8 +203,11 @@ def restore_states(
     sources: list[list[Any]] = [[] for _ in group.blocks]
     files: list[list[tuple[StoredBlock, set[str]]]] = [[] for _ in group.blocks]
     for saved, data in parts:
-        # States that the driver has converted are in its memory already.
-        source = replace(data, folder=data.folder.absolute()) if isinstance(data, StoredBlock) else ray.put(data)
+        source: Any
+        if isinstance(data, StoredBlock):
+            source = replace(data, folder=data.folder.absolute())
+        else:  # converted states are in the driver's memory, or in the object store if a node has converted them
+            source = data if isinstance(data, ray.ObjectRef) else ray.put(data)
         outline = ArchiveOutline(source) if isinstance(source, StoredBlock) and source.parts else None
         for actor, workers in enumerate(group.blocks):
             if workers.start < saved.stop and saved.start < workers.stop:

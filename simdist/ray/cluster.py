@@ -44,6 +44,14 @@ def has_user_connection() -> bool:
     return ray is not None and ray.is_initialized() and EMBEDDED_RESOURCE not in ray.cluster_resources()
 
 
+def is_in_task() -> bool:
+    """Return whether this process runs a Ray task or actor, and is thus on a node already."""
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized() or is_client():
+        return False
+    return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
+
+
 def is_client() -> bool:
     """Return whether the user's connection is a Ray Client (``ray://``), which lacks parts of Ray's interface."""
     client = sys.modules.get("ray.util.client")

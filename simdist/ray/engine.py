@@ -8,8 +8,10 @@ so results are bitwise identical to those of the single-process ``inline`` engin
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -57,17 +59,18 @@ class StackingMode:
 
 
 @dataclass(frozen=True)
-class StreamingSetup:
-    """What changes for actors that stream the model.
+class ActorSetup:
+    """How the actors use their memory.
 
     Attributes:
-        make_program, needs: see :class:`RayEngine`.
+        needs: the memory that each actor needs, if known.
+        streams: whether they gather one FSDP unit at a time.
         reuses_buffers: whether page faults would cost more than restarting the actors with jemalloc.
     """
 
-    make_program: Callable[[], Program]
-    needs: Sequence[MemoryNeed]
-    reuses_buffers: bool
+    needs: Sequence[MemoryNeed] = ()
+    streams: bool = False
+    reuses_buffers: bool = False
 
 
 class BlockActor(CheckpointActor):
@@ -167,10 +170,20 @@ def compact_params(params: dict[str, Tensor]) -> dict[str, Tensor]:
     return {name: x.to("cpu", copy=x.nbytes < x.untyped_storage().nbytes()) for name, x in params.items()}
 
 
+def add_parameters(params: dict[str, Tensor], part: Mapping[str, Any]) -> None:
+    """Add the next part of a model to ``params``. A model that comes in parts need not fit in this process's memory."""
+    keep = map_to_file if params else lambda x: x
+    params |= {name: keep(torch.as_tensor(x)) for name, x in part.items()}
+
+
 class ActorEngine(BaseEngine):
     """Base class for engines whose workers run in a group of Ray actors."""
 
     _group: ActorGroup
+
+    @abstractmethod
+    def store_parameters(self) -> Iterator[Any]:
+        """Like :meth:`parameters`, but yield references to the model's parts in Ray's object store."""
 
     def nodes(self) -> list[NodeInfo]:
         return self._group.describe_nodes()
@@ -190,14 +203,13 @@ class RayEngine(ActorEngine, Engine):
     """Engine for synchronous training that divides the workers among Ray actors, locally or on an existing cluster.
 
     Args:
-        make_program: picklable function that builds the program in each actor.
+        make_program: picklable function that builds the program in each actor, given ``streams=True`` if they stream.
         make_wiring: picklable function that builds the codecs in each actor, where user files may have other paths.
         make_hold: builds each actor's callback that sleeps to slow the run to simulated time, if requested.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
         ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.parse_port_range`).
         transport: the setting ``engine.transport``.
-        needs: the memory that each actor needs, if known.
-        select_streaming: given each actor's memory, returns a setup if they are to stream.
+        select_setup: given each actor's memory, returns what the actors need of it, and whether they stream.
 
     Attributes:
         streams: whether the actors were asked to stream.
@@ -205,7 +217,7 @@ class RayEngine(ActorEngine, Engine):
 
     def __init__(
         self,
-        make_program: Callable[[], Program],
+        make_program: Callable[..., Program],
         mesh: MeshShape,
         make_wiring: Callable[[], WireCodecs],
         seed: int,
@@ -219,8 +231,7 @@ class RayEngine(ActorEngine, Engine):
         squeeze: bool = False,
         ports: str | None = None,
         transport: str | None = None,
-        needs: Sequence[MemoryNeed] = (),
-        select_streaming: Callable[[list[list[Capacity]]], StreamingSetup | None] = lambda capacities: None,
+        select_setup: Callable[[list[list[Capacity]]], ActorSetup] = lambda capacities: ActorSetup(),
     ) -> None:
         if stacking.stacked:
             for block in blocks:
@@ -229,24 +240,23 @@ class RayEngine(ActorEngine, Engine):
         self._group = ActorGroup(blocks, device, address, threads, memory_advice, squeeze, mesh.shards)
         self._actor_args = (list(blocks), mesh, threads, stacking)
         self._make_program = make_program
-        self._select_streaming = select_streaming
+        self._select_setup = select_setup
         self.streams = False
         self._start_args = (make_wiring, seed, make_hold)
         self._ports = ports
         self._transport = transport
-        self._needs = needs
         self._assembler = StepAssembler(mesh, blocks)
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
         capacities = self._group.call("list_capacities")
-        setup = self._select_streaming(capacities)
-        self.streams = setup is not None
-        if needs := setup.needs if setup else self._needs:
-            check_capacities(needs, capacities)
-        if setup and setup.reuses_buffers:
+        setup = self._select_setup(capacities)
+        self.streams = setup.streams
+        if setup.needs:
+            check_capacities(setup.needs, capacities)
+        if setup.reuses_buffers:
             self._group.restart_with_jemalloc(BlockActor, *self._actor_args)
-        make_program = setup.make_program if setup else self._make_program
+        make_program = partial(self._make_program, streams=True) if setup.streams else self._make_program
         self._transport = self._group.select_transport(self._transport, self._ports)
         endpoints = self._group.open_listeners(self._ports)
         self._group.call("start", make_program, *self._start_args, endpoints, os.urandom(SECRET_BYTES), self._transport)
@@ -284,8 +294,11 @@ class RayEngine(ActorEngine, Engine):
         return None
 
     def parameters(self) -> dict[str, Tensor]:
-        params = {name: torch.as_tensor(x) for name, x in self._group.call("gather_next_parameters")[0].items()}
-        # A model that comes in parts need not fit in the driver's memory either.
+        params: dict[str, Tensor] = {}
         while (part := self._group.call("gather_next_parameters")[0]) is not None:
-            params |= {name: map_to_file(torch.as_tensor(x)) for name, x in part.items()}
+            add_parameters(params, part)
         return params
+
+    def store_parameters(self) -> Iterator[Any]:
+        while (reference := self._group.call("store_result", "gather_next_parameters")[0]) is not None:
+            yield reference

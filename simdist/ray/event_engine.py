@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -139,6 +140,9 @@ class RayEventEngine(ActorEngine, EventEngine):
     def parameters(self) -> dict[str, Tensor] | None:
         final = next((params for params in self._group.call("parameters") if params is not None), None)
         return None if final is None else {name: torch.as_tensor(x) for name, x in final.items()}
+
+    def store_parameters(self) -> Iterator[Any]:
+        return islice(filter(None, self._group.call("store_result", "parameters")), 1)
 
 
 def _select_payload_refs(payload_refs: PayloadRefs, senders: range) -> PayloadRefs:

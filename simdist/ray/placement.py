@@ -14,7 +14,7 @@ from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
 from simdist.ray.cluster import has_user_connection, is_client, keep_connected, normalize_address
-from simdist.ray.failures import RayletAddress
+from simdist.ray.failures import RayletAddress, probe_dead_node
 from simdist.ray.internals import find_private
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
@@ -198,11 +198,38 @@ class ActorPlacement:
         bundles = sort_bundles_by_node([node_of[index] for index in range(len(node_of))])
         order = [index for index in bundles for _ in range(self._together)]
         # Look up the addresses now, because the head may be gone by the time they are needed.
-        ports = {
-            node["NodeID"]: RayletAddress(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()
-        }
+        ports = {node["NodeID"]: _get_address(node) for node in ray.nodes()}
         self.nodes = [ports[node_of[index]] for index in order]
         return order
+
+
+class UnreservedPlacement(ActorPlacement):
+    """The place of one actor that reserves nothing: the node with the most memory among those that can train."""
+
+    def __init__(self, device: str) -> None:
+        super().__init__(1, 1, device, embedded=False)
+
+    def reserve(self) -> list[dict[str, Any]]:
+        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+        while not (nodes := self._list_candidates()):
+            super().reserve()  # has an autoscaler add a node, or explains why there is none
+            self.release()
+        nodes.sort(key=lambda node: -node["Resources"].get("memory", 0))
+        # Ray takes seconds to notice a dead node.
+        node = next((node for node in nodes if not probe_dead_node(_get_address(node))), nodes[0])
+        self.nodes = [_get_address(node)]
+        return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=True)}]
+
+    def _list_candidates(self) -> list[dict[str, Any]]:
+        import ray
+
+        kinds = ("CPU", "GPU") if self._device == "cuda" else ("CPU",)
+        return [node for node in ray.nodes() if node["Alive"] and all(map(node["Resources"].get, kinds))]
+
+
+def _get_address(node: Mapping[str, Any]) -> RayletAddress:
+    return RayletAddress(node["NodeManagerAddress"], node["NodeManagerPort"])
 
 
 def count_default_actors(device: str, address: str | None, threads: int = 1) -> int:

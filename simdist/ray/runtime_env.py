@@ -235,6 +235,14 @@ class PortableConfig:
         """Map a path on the driver to the corresponding path on this node."""
         return self._map_path(path, os.getcwd(), format_node_name()) if _was_uploaded() else path
 
+    def restore_paths(self, value: Any) -> Any:
+        """Return plain data or a message with the driver's working directory in place of this node's copy."""
+        if isinstance(value, Mapping):
+            return {key: self.restore_paths(item) for key, item in value.items()}
+        if isinstance(value, (list, tuple)):
+            return [self.restore_paths(item) for item in value]
+        return value.replace(os.getcwd(), self.home) if isinstance(value, str) and _was_uploaded() else value
+
     def relocate(self, copy: str, place: str) -> dict[str, Any]:
         """Return the settings with their paths mapped to a copy of the working directory.
 

@@ -56,6 +56,7 @@ from simdist.timing.pacing import Pacer, guard_long_sleeps
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
+    from simdist.ray.engine import ActorSetup
     from simdist.results.io.checkpoints import Checkpoint
     from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import Task
@@ -294,51 +295,19 @@ def build_engine(
         squeeze: whether Ray actors may share CPUs if the cluster has become too small.
         checkpoint: the checkpoint to resume from, which can determine whether and in which groups workers are stacked.
     """
-    stacked = should_stack(scenario, checkpoint)
     engine = scenario.engine
+    if engine.name == "ray":
+        inputs = DriverInputs.from_task(scenario, job.task)
+        plan = functools.partial(plan_actor_memory, scenario, job)
+        return build_ray_engine(scenario, inputs, job.pads_stacks, plan, ray_address, squeeze, checkpoint)
     mesh = scenario.mesh.shape
     wiring = build_wiring(scenario)
-    if engine.name == "ray":
-        from simdist.ray.engine import RayEngine, StackingMode, StreamingSetup
-
-        inputs = DriverInputs.from_task(scenario, job.task)
-        cohorts = list_saved_cohorts(scenario, checkpoint) if stacked else None
-        blocks = cohorts or assign_actor_blocks(scenario, ray_address)
-        workers = max(map(len, blocks))
-        make_program = functools.partial(_program_in_actor, inputs, workers, job.pads_stacks)
-
-        def select_setup(capacities: Capacities) -> StreamingSetup | None:
-            if reason := explain_whole_model(scenario, job, workers, capacities):
-                if engine.streaming:
-                    print_notice(describe_choice(reason))
-                return None
-            needs = _list_needs(scenario, enable_streaming(scenario, job), blocks)
-            reuses_buffers = engine.device == "cpu" and count_parameter_bytes(scenario, job) >= MIN_STREAMED_BYTES
-            return StreamingSetup(functools.partial(make_program, streams=True), needs, reuses_buffers)
-
-        return RayEngine(
-            make_program,
-            mesh,
-            functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
-            scenario.seed,
-            blocks,
-            make_hold=functools.partial(_hold_in_actor, replace(inputs, tensors=None)) if is_paced(scenario) else None,
-            device=engine.device,
-            threads=resolve_num_threads(scenario),
-            stacking=StackingMode(stacked, engine.chunk),
-            address=ray_address,
-            squeeze=squeeze or _has_default_actors(scenario),
-            ports=engine.ports,
-            transport=engine.transport,
-            needs=_list_needs(scenario, job, blocks),
-            select_streaming=select_setup,
-        )
     hold = _build_pacer(scenario) if is_paced(scenario) else None
     job = _stream_if_requested(scenario, job, scenario.workers, print_notice)
     if need := estimate_least_memory(scenario, job, scenario.workers):
         check_process_memory(scenario, count_parameter_bytes(scenario, job) // scenario.torch_dtype.itemsize, need)
     program = build_program(scenario, job)
-    if stacked:
+    if should_stack(scenario, checkpoint):
         if engine.threads is None:
             warn_if_cpu_busy(DEFAULT_THREADS)
         local = LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
@@ -346,6 +315,64 @@ def build_engine(
         local = LocalEngine.inline(program, mesh, wiring, scenario.seed, hold)
     local.deterministic = engine.deterministic
     return local
+
+
+def build_ray_engine(
+    scenario: Scenario,
+    inputs: DriverInputs,
+    pads_stacks: bool,
+    plan_memory: Callable[[list[range], Capacities], tuple[ActorSetup, str | None]],
+    ray_address: str | None,
+    squeeze: bool,
+    checkpoint: Checkpoint | None,
+) -> Engine:
+    """Like :func:`build_engine`, for Ray actors, which build the job from ``inputs``. This process need not have it.
+
+    Args:
+        plan_memory: :func:`plan_actor_memory` of the job.
+    """
+    from simdist.ray.engine import RayEngine, StackingMode
+
+    engine = scenario.engine
+    stacked = should_stack(scenario, checkpoint)
+    cohorts = list_saved_cohorts(scenario, checkpoint) if stacked else None
+    blocks = cohorts or assign_actor_blocks(scenario, ray_address)
+
+    def select_setup(capacities: Capacities) -> ActorSetup:
+        setup, reason = plan_memory(blocks, capacities)
+        if reason and engine.streaming:
+            print_notice(describe_choice(reason))
+        return setup
+
+    return RayEngine(
+        functools.partial(_program_in_actor, inputs, max(map(len, blocks)), pads_stacks),
+        scenario.mesh.shape,
+        functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
+        scenario.seed,
+        blocks,
+        make_hold=functools.partial(_hold_in_actor, replace(inputs, tensors=None)) if is_paced(scenario) else None,
+        device=engine.device,
+        threads=resolve_num_threads(scenario),
+        stacking=StackingMode(stacked, engine.chunk),
+        address=ray_address,
+        squeeze=squeeze or _has_default_actors(scenario),
+        ports=engine.ports,
+        transport=engine.transport,
+        select_setup=select_setup,
+    )
+
+
+def plan_actor_memory(
+    scenario: Scenario, job: Job, blocks: list[range], capacities: Capacities
+) -> tuple[ActorSetup, str | None]:
+    """Return the setup of actors with the given workers and memory, and the reason if they do not stream."""
+    from simdist.ray.engine import ActorSetup
+
+    if reason := explain_whole_model(scenario, job, max(map(len, blocks)), capacities):
+        return ActorSetup(_list_needs(scenario, job, blocks)), reason
+    needs = _list_needs(scenario, enable_streaming(scenario, job), blocks)
+    reuses_buffers = scenario.engine.device == "cpu" and count_parameter_bytes(scenario, job) >= MIN_STREAMED_BYTES
+    return ActorSetup(needs, streams=True, reuses_buffers=reuses_buffers), None
 
 
 def _list_needs(scenario: Scenario, job: Job, blocks: list[range]) -> list[MemoryNeed]:
@@ -367,33 +394,43 @@ def build_event_engine(
     scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False
 ) -> EventEngine:
     """Return the engine, not yet started, for a scenario whose workers issue different operations (event-driven)."""
-    mesh = scenario.mesh.shape
-    wiring = build_wiring(scenario)
     engine = scenario.engine
-    if engine.streaming:
-        print_notice(describe_choice(find_streaming_obstacle(scenario)))
     if engine.name == "ray":
-        from simdist.ray.event_engine import RayEventEngine
-
         inputs = DriverInputs.from_task(scenario, job.task)
-        blocks = assign_actor_blocks(scenario, ray_address)
-        return RayEventEngine(
-            functools.partial(_script_in_actor, inputs, job.pads_stacks),
-            mesh,
-            functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
-            scenario.seed,
-            blocks,
-            device=engine.device,
-            threads=resolve_num_threads(scenario),
-            address=ray_address,
-            squeeze=squeeze or _has_default_actors(scenario),
-            needs=[estimate_memory(scenario, len(block)) for block in blocks],
-        )
+        return build_ray_event_engine(scenario, inputs, job.pads_stacks, ray_address, squeeze)
+    _report_whole_model(scenario)
     if engine.name == "stacked" and engine.threads is None:
         warn_if_cpu_busy(DEFAULT_THREADS)
-    local = LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
+    local = LocalEventEngine(build_script(scenario, job), scenario.mesh.shape, build_wiring(scenario), scenario.seed)
     local.deterministic = engine.deterministic
     return local
+
+
+def build_ray_event_engine(
+    scenario: Scenario, inputs: DriverInputs, pads_stacks: bool, ray_address: str | None, squeeze: bool
+) -> EventEngine:
+    """Like :func:`build_event_engine`, for Ray actors, which build the job from ``inputs``."""
+    from simdist.ray.event_engine import RayEventEngine
+
+    _report_whole_model(scenario)
+    blocks = assign_actor_blocks(scenario, ray_address)
+    return RayEventEngine(
+        functools.partial(_script_in_actor, inputs, pads_stacks),
+        scenario.mesh.shape,
+        functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
+        scenario.seed,
+        blocks,
+        device=scenario.engine.device,
+        threads=resolve_num_threads(scenario),
+        address=ray_address,
+        squeeze=squeeze or _has_default_actors(scenario),
+        needs=[estimate_memory(scenario, len(block)) for block in blocks],
+    )
+
+
+def _report_whole_model(scenario: Scenario) -> None:
+    if scenario.engine.streaming:
+        print_notice(describe_choice(find_streaming_obstacle(scenario)))
 
 
 def _has_default_actors(scenario: Scenario) -> bool:

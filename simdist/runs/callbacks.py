@@ -34,7 +34,7 @@ class RunCallbacks:
     """
 
     on_step: OnStep | None = None
-    on_end: Callable[[dict[str, Tensor]], None] = lambda params: None
+    on_end: Callable[[dict[str, Tensor]], None] | None = None
     track: str | Sequence[str] = ()
     on_accepted: Callable[[], None] = lambda: None
     publish: Callable[[Path], None] = lambda folder: None

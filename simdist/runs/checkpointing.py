@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.communication.event_log import EventLog
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
-from simdist.compat.checkpoint_states import upgrade_states
 from simdist.compat.resumed_inputs import record_migration, upgrade_saved_scenario
 from simdist.engines.checkpoint_state import META, SerializedBlock, load_plain_data
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
@@ -21,19 +20,18 @@ from simdist.results.config_diff import diff_configs
 from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.checkpoints import Checkpoint, CheckpointManager, RunHistory
 from simdist.runs.mesh_history import describe_mesh_change
-from simdist.runs.resharding import needs_resharding, reshard_checkpoint, upgrade_on_saved_mesh
 from simdist.runs.resume_validation import TIMING_SECTIONS, find_incompatible_changes
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from torch import Tensor
-
     from simdist.engines.engine import BaseEngine, Engine, StepGate
     from simdist.files.block_files import StoredBlock
     from simdist.results.io.operation_log import Recording
     from simdist.results.io.schemas import MeshChange
+    from simdist.runs.final_model import FinalModel
     from simdist.runs.session import Session
+    from simdist.scenario import Scenario
     from simdist.schedules import Job
 
 #: Phrase in the error for a state that is not plain data. Parallel sweeps receive errors only as strings, and recognize
@@ -78,8 +76,8 @@ class RunRecord(Protocol):
     def finish(self) -> dict[str, Any]:
         """Finalize the communication log and trace after the last step; return extra entries for ``summary.json``."""
 
-    def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
-        """Return (the final unsharded parameters by name or None if unavailable, the peak host memory in bytes)."""
+    def collect_results(self) -> tuple[FinalModel | None, int]:
+        """Return (the final model or None if unavailable, the peak host memory in bytes)."""
 
 
 class RunCheckpointer:
@@ -90,6 +88,7 @@ class RunCheckpointer:
         run = session.recorder.folder
         self._settings = scenario.checkpoint
         self._scenario = scenario
+        self._host = session.host
         self._run = run
         self._code = hash_loaded_files()
         self._checkpoints = CheckpointManager(
@@ -98,7 +97,7 @@ class RunCheckpointer:
             self._code,
             scenario.checkpoint.keep,
             lambda block: load_plain_data(block, META),
-            padded=session.job.pads_stacks,
+            padded=session.host.outline.pads_stacks,
         )
         self._log = session.log
         self._on_saved = partial(session.hooks.publish, run)
@@ -109,8 +108,8 @@ class RunCheckpointer:
         self._due_at = self._next_deadline()
         self._enabled = scenario.schedule.resumable
 
-    def load_latest(self, job: Job) -> Checkpoint | None:
-        """Return the newest checkpoint from which the training ``job`` can resume, or None. Corrupt ones are skipped.
+    def load_latest(self) -> Checkpoint | None:
+        """Return the newest checkpoint from which the run can resume, or None. Corrupt ones are skipped.
 
         Raises:
             InputError: if the checkpoint was saved with incompatible settings. The message lists the differences.
@@ -125,7 +124,7 @@ class RunCheckpointer:
                     f"{'; '.join(differences)}. Nothing was changed; expected the original settings (in "
                     f"{checkpoint.folder / 'manifest.json'}), or a new run: `{format_command('run', self._run)}`"
                 )
-            checkpoint = self._rewind_ending(checkpoint, job)
+            checkpoint = self._rewind_ending(checkpoint)
         if checkpoint is not None:
             self.changed_files = [
                 path for path, digest in checkpoint.code.items() if self._code.get(path, digest) != digest
@@ -157,28 +156,29 @@ class RunCheckpointer:
                 return checkpoint
         return latest
 
-    def _rewind_ending(self, latest: Checkpoint, job: Job) -> Checkpoint | None:
-        """Return the newest checkpoint, ``latest`` or older, that is valid for ``job.steps`` total steps, or None.
+    def _rewind_ending(self, latest: Checkpoint) -> Checkpoint | None:
+        """Return the newest checkpoint, ``latest`` or older, that is valid for the run's total steps, or None.
 
         A run's final step does extra work, such as evaluation, so a checkpoint can be invalid once ``steps`` changes.
         """
+        total = self._scenario.steps
 
         def can_continue(checkpoint: Checkpoint) -> bool:
             steps = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())["steps"]
             log = checkpoint.recorded.program
             begun = checkpoint.step
-            if steps != job.steps and isinstance(log, EventLog):
+            if steps != total and isinstance(log, EventLog):
                 begun = min(steps, max(list_completed_steps(log)) + 1)
                 # A run's last step also evaluates, so a step that was begun as the last cannot become an ordinary one.
                 if (begun == steps or log.ended) and not is_finished_at(log, steps):
                     return False
-            differs = begun == steps < job.steps and self._scenario.schedule.differs_if_last(job, steps)
+            differs = begun == steps < total and self._host.call(_differs_if_last, steps)
             return not (differs or self._find_differences(checkpoint, begun))
 
         found = next(filter(can_continue, chain([latest], self._checkpoints.iter_earlier(latest.step))), None)
         if found is not latest:
             self._log(
-                f"steps: {job.steps} changes a step that workers had begun in {latest.folder.name}, so the run is "
+                f"steps: {total} changes a step that workers had begun in {latest.folder.name}, so the run is "
                 f"repeated from step {found.step + 1 if found else 1}"
             )
         return found
@@ -250,27 +250,22 @@ class RunCheckpointer:
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
         """
-        job = record.session.job
         settings = self._scenario.to_dict()
-        mesh_notes: list[str] = []
-        if needs_resharding(checkpoint, job):
-            upgraded, notes = upgrade_on_saved_mesh(checkpoint, self._scenario, job)
-            parts, mesh_notes = reshard_checkpoint(upgraded, engine, self._scenario.schedule, job)
-        else:
-            parts, notes = upgrade_states(checkpoint, engine, job)
+        states = self._host.convert_states(checkpoint, engine)
         saved = upgrade_saved_scenario(checkpoint, settings)
-        change = describe_mesh_change(saved, settings, checkpoint.step, mesh_notes)
+        change = describe_mesh_change(saved, settings, checkpoint.step, [*states.mesh_notes])
         replay(checkpoint.recorded, change)
         if change is not None:
             listed = ", ".join(f"{key} from {old} to {new}" for key, (old, new) in change.settings.items())
             self._log("; ".join([f"after step {checkpoint.step}, changing {listed}", *change.notes]))
-        engine.restore(parts, checkpoint.step)
+        engine.restore(states.parts, checkpoint.step)
         if checkpoint.format not in OLD_FORMATS:
             self.check_times(checkpoint, record)
             return
         before, now = (
             rows[-1]["simulated_seconds"] for rows in (checkpoint.recorded.steps, record.session.recorder.steps)
         )
+        notes = [*states.format_notes]
         if not math.isclose(before, now):
             notes.append(f"the completed steps were retimed from {before:.6g} to {now:.6g} simulated seconds")
         for note in record_migration(checkpoint, notes):
@@ -291,6 +286,10 @@ class RunCheckpointer:
                 "since it was written; expected the same version of simdist (see environment.json) and unchanged "
                 "network and compute files (traces, profiles)"
             )
+
+
+def _differs_if_last(scenario: Scenario, job: Job, step: int) -> bool:
+    return scenario.schedule.differs_if_last(job, step)
 
 
 def _are_close(one: Any, other: Any, tolerance: float) -> bool:

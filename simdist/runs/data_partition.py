@@ -73,13 +73,15 @@ def keep_shard_count(scenario: Scenario, environment: Mapping[str, Any]) -> Scen
     return override(scenario, {SHARDS_KEY: len(recorded["shards"])})
 
 
-def update_partition_record(scenario: Scenario, task: Task, environment: Mapping[str, Any]) -> dict[str, Any]:
+def update_partition_record(entry: Mapping[str, Any], environment: Mapping[str, Any]) -> dict[str, Any]:
     """Return the environment of a resumed run with the workers that now hold each shard.
+
+    Args:
+        entry: the resumed run's result of :func:`describe_partition`.
 
     Raises:
         InputError: If the same settings now divide the data differently.
     """
-    entry = describe_partition(scenario, task)
     before, now = environment.get("data_partition"), entry.get("data_partition")
     if before and now and before["seed"] == now["seed"] and before["sha256"] != now["sha256"]:
         raise InputError(

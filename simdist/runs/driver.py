@@ -7,20 +7,18 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
-from torch import Tensor
-
 from simdist.errors import SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
 from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
 from simdist.program.mapped_tensors import keep_releasing_pages
+from simdist.results.io.model_files import MODEL_FOLDER
 from simdist.results.io.operation_log import write_program
 from simdist.runs.builders import should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
-from simdist.runs.final_model import export_final_model
+from simdist.runs.final_model import FinalModel, export_final_model
 from simdist.runs.lockstep.record import LockstepRecord
-from simdist.runs.process_memory import count_parameter_bytes
 from simdist.runs.session import Session
 from simdist.scenario.stacking import explain_unstacked
 
@@ -36,59 +34,71 @@ _PEAK_COPIES = 12
 
 def complete_run(session: Session) -> dict[str, Any]:
     """Train the run ``session`` to its end, save the results and final model, and return its ``summary.json`` data."""
-    values, peak = train(session)
-    with keep_releasing_pages():
-        params, model = (None, None) if values is None else export_final_model(session, values)
-        summary = session.save("stopped" if session.stopped else "done", params, peak)
-    if model is not None:
-        session.hooks.on_end(model)
-    return summary
-
-
-def train(session: Session) -> tuple[dict[str, Tensor] | None, int]:
-    """Train from the latest checkpoint, if any; return (the final parameters or None, the peak host memory in bytes).
-
-    Raises:
-        WorkersLost: if workers are lost more than ``engine.retries`` times since the last checkpoint.
-        KeyboardInterrupt: if the run is interrupted before its last step, after its checkpoint has been saved.
-    """
-    scenario = session.scenario
-    recorder = session.recorder
     saver = RunCheckpointer(session)
     session.last_saved = lambda: saver.step
     session.is_saved_only_at_url = saver.is_only_at_url
 
-    def attempt() -> tuple[dict[str, Tensor] | None, int]:
-        with ExitStack() as resources:
-            # Starting the workers can take minutes, and changes nothing in the run folder.
-            with session.rebuild_history(), allow_signals():
-                checkpoint = saver.load_latest(session.job)
-                if scenario.engine.stacked and scenario.lockstep and not should_stack(scenario, checkpoint):
-                    session.log(explain_unstacked(scenario))
-                record: RunRecord
-                if scenario.lockstep:
-                    record = LockstepRecord(session, resources, checkpoint)
-                else:
-                    record = EventRecord(session, resources)
-                record.start(checkpoint, saver)
-            if session.is_verbose and (used := record.engine.describe_resources()):
-                session.log(f"{scenario.workers} workers in {used}")
-            if checkpoint is not None:
-                session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
-            recorder.record_code_changes(record.step, saver.changed_files)
-            session.record_nodes(record.engine, record.step)
-            session.warn_about_head_loss()
-            try:
-                _run_steps(record, saver)
-            finally:
-                session.extra |= record.finish()
-                if scenario.schedule.timeless and session.has_stepped:
-                    recorder.check_not_moved()
-                    write_program(recorder.folder / "program.json", record.program)
-            return record.collect_results()
+    def attempt() -> tuple[FinalModel | None, int, dict[str, Any] | None]:
+        with retain_freed_memory(_reuses_buffers(session)):
+            model, peak = train(session, saver)
+        # The node that holds the final model can be lost too.
+        with keep_releasing_pages():
+            return model, peak, None if model is None else _export(session, model)
 
-    with retain_freed_memory(_reuses_buffers(session)):
-        return retry_on_worker_loss(session, attempt)
+    model, peak, state = retry_on_worker_loss(session, attempt)
+    sha256 = None if model is None else model.outline.sha256
+    summary = session.save("stopped" if session.stopped else "done", sha256, peak)
+    if state is not None and session.hooks.on_end is not None:
+        session.hooks.on_end(state)
+    return summary
+
+
+def _export(session: Session, model: FinalModel) -> dict[str, Any] | None:
+    """Save the final model as the scenario asks, and return its state dict if a callback wants it."""
+    is_saved, warnings = export_final_model(session.scenario, model, session.recorder, session.stopped)
+    for warning in warnings:
+        session.log(warning)
+    if is_saved:
+        session.extra["saved_model"] = MODEL_FOLDER
+    return None if session.hooks.on_end is None else model.load_state_dict()
+
+
+def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, int]:
+    """Train from the latest checkpoint, if any; return (the final model or None, the peak host memory in bytes).
+
+    Raises:
+        WorkersLost: if a worker's process dies.
+        KeyboardInterrupt: if the run is interrupted before its last step, after its checkpoint has been saved.
+    """
+    scenario = session.scenario
+    recorder = session.recorder
+    with ExitStack() as resources:
+        # Starting the workers can take minutes, and changes nothing in the run folder.
+        with session.rebuild_history(), allow_signals():
+            checkpoint = saver.load_latest()
+            if scenario.engine.stacked and scenario.lockstep and not should_stack(scenario, checkpoint):
+                session.log(explain_unstacked(scenario))
+            record: RunRecord
+            if scenario.lockstep:
+                record = LockstepRecord(session, resources, checkpoint)
+            else:
+                record = EventRecord(session, resources)
+            record.start(checkpoint, saver)
+        if session.is_verbose and (used := record.engine.describe_resources()):
+            session.log(f"{scenario.workers} workers in {used}")
+        if checkpoint is not None:
+            session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
+        recorder.record_code_changes(record.step, saver.changed_files)
+        session.record_nodes(record.engine, record.step)
+        session.warn_about_head_loss()
+        try:
+            _run_steps(record, saver)
+        finally:
+            session.extra |= record.finish()
+            if scenario.schedule.timeless and session.has_stepped:
+                recorder.check_not_moved()
+                write_program(recorder.folder / "program.json", record.program)
+        return record.collect_results()
 
 
 def _reuses_buffers(session: Session) -> bool:
@@ -96,7 +106,7 @@ def _reuses_buffers(session: Session) -> bool:
     scenario = session.scenario
     if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
         return True
-    size = count_parameter_bytes(scenario, session.job)
+    size = session.host.outline.parameter_bytes
     return size > _LARGE_MODEL and _PEAK_COPIES * size * scenario.mesh.replicas < machine_memory() / 3
 
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,61 +21,140 @@ from simdist.program.mapped_tensors import is_mapped
 from simdist.results.io.atomic import atomic_file_set
 from simdist.results.io.checkpoints import FOLDER
 from simdist.results.io.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
+from simdist.results.io.recorder import Recorder, params_sha256
 from simdist.results.io.schemas import read_summary
 
 if TYPE_CHECKING:
-    from simdist.runs.session import Session
+    from simdist.scenario import Scenario
     from simdist.workloads.workload import Task
 
 
-def export_final_model(session: Session, values: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Any]]:
+@dataclass(frozen=True)
+class ModelOutline:
+    """What a run needs to know of its final model.
+
+    Attributes:
+        sha256: the hash of the parameters as the workers store them.
+        missing: the parameters and buffers that the workers did not return, and that keep their initial values.
+        has_further: whether the workers have returned several models.
+        weights_file: the file that completes the saved model.
+    """
+
+    sha256: str
+    missing: Collection[str]
+    has_further: bool
+    weights_file: str
+
+
+class FinalModel(ABC):
+    """The model after a run's last step, in this process or on a node."""
+
+    @cached_property
+    @abstractmethod
+    def outline(self) -> ModelOutline:
+        """The model's hash and parts."""
+
+    @abstractmethod
+    def write(self, folder: Path, *, is_complete: bool) -> list[str]:
+        """Write the state dict to ``folder``, or with ``is_complete`` all files of ``RUN/model``. Return warnings.
+
+        Raises:
+            RunError: if the weights cannot be written.
+        """
+
+    @abstractmethod
+    def read_state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
+        """Return the state dict, and the tensors that the workers have stored under other names."""
+
+    def load_state_dict(self) -> dict[str, Any]:
+        """Return the state dict, in which those other names can also be looked up."""
+        return add_stored_names(*self.read_state())
+
+
+class LocalFinalModel(FinalModel):
+    """The final model of ``task``, from the parameters and mutable buffers (``values``) that an engine returned."""
+
+    def __init__(self, task: Task, values: dict[str, Tensor]) -> None:
+        self._task = task
+        self.values = values
+
+    @cached_property
+    def _names(self) -> set[str]:
+        return _list_parameter_names(self._task) | self._task.buffers().keys()
+
+    @cached_property
+    def _state(self) -> dict[str, Any]:
+        return to_state_dict(self._task, _split_models(self.values, self._names)[0])
+
+    @cached_property
+    def outline(self) -> ModelOutline:
+        buffers = self._names - _list_parameter_names(self._task)
+        return ModelOutline(
+            sha256=params_sha256({name: x for name, x in self.values.items() if name not in buffers}),
+            missing=self._names - self.values.keys(),
+            has_further=bool(_split_models(self.values, self._names)[1]),
+            weights_file=ADAPTER_FILE if self._task.saves_adapter_only else WEIGHTS_FILE,
+        )
+
+    def write(self, folder: Path, *, is_complete: bool) -> list[str]:
+        warnings: list[str] = []
+        state = self._state  # this also gives a module the values of its adapter
+        if not (is_complete and self._task.saves_adapter_only):
+            _write_weights(state, folder / WEIGHTS_FILE, warnings.append)
+        if is_complete:
+            self._task.save_config(folder)
+            for name, model in _split_models(self.values, self._names)[1].items():
+                _write_weights(to_state_dict(self._task, model), folder / f"{name}.safetensors", warnings.append)
+        return warnings
+
+    def read_state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
+        own, _ = _split_models(self.values, self._names)
+        return self._state, {name: x.cpu() for name, x in own.items() if name not in self._state}
+
+
+def export_final_model(
+    scenario: Scenario, model: FinalModel, recorder: Recorder, is_stopped: bool
+) -> tuple[bool, list[str]]:
     """Save the final model if the scenario asks for it, and by default if there are several.
 
     Args:
-        values: the parameters and mutable buffers that the engine returned.
+        is_stopped: whether a callback has ended the run early.
 
     Returns:
-        The parameters as the workers store them, and the model's state dict.
+        Whether ``RUN/model`` has the model, and warnings.
 
     Raises:
         RunError: if the weights cannot be written.
     """
-    scenario, task, folder = session.scenario, session.job.task, session.recorder.folder
-    params = _list_parameter_names(task)
-    buffers = task.buffers().keys() - params
-    if missing := (params | buffers) - values.keys():
-        session.log(
-            f"warning: the final model has the initial value of {min(missing)!r}, because parameters() of schedule "
-            f"{scenario.schedule.name!r} does not return it"
+    folder = recorder.folder
+    outline = model.outline
+    warnings = []
+    if outline.missing:
+        warnings.append(
+            f"warning: the final model has the initial value of {min(outline.missing)!r}, because parameters() of "
+            f"schedule {scenario.schedule.name!r} does not return it"
         )
-    own, further = _split_models(values, params | buffers)
-    state = to_state_dict(task, own)
-    weights_file = ADAPTER_FILE if task.saves_adapter_only else WEIGHTS_FILE
     requested = scenario.checkpoint.save_model
-    if (scenario.workload.saves_model or further) if requested is None else requested:
-        session.recorder.check_not_moved()
+    if (scenario.workload.saves_model or outline.has_further) if requested is None else requested:
+        recorder.check_not_moved()
         (folder / MODEL_FOLDER).mkdir(exist_ok=True)
-        with atomic_file_set(folder / MODEL_FOLDER, last=weights_file) as draft:
-            if not task.saves_adapter_only:
-                _write_weights(state, draft / WEIGHTS_FILE, session.log)
-            task.save_config(draft)
-            for name, model in further.items():
-                _write_weights(to_state_dict(task, model), draft / f"{name}.safetensors", session.log)
+        with atomic_file_set(folder / MODEL_FOLDER, last=outline.weights_file) as draft:
+            warnings += model.write(draft, is_complete=True)
             for path in draft.rglob(ADAPTER_FILE):
                 path.chmod(draft.stat().st_mode & 0o666)
             # Named adapters are folders, which cannot replace those of an earlier step.
             for path in filter(Path.is_dir, draft.iterdir()):
                 shutil.rmtree(folder / MODEL_FOLDER / path.name, ignore_errors=True)
-        session.extra["saved_model"] = MODEL_FOLDER
-    elif (folder / (saved := f"{MODEL_FOLDER}/{weights_file}")).exists():
-        session.log(f"warning: {saved} is from an earlier step; checkpoint.save_model=true would replace it")
-    if session.stopped and not scenario.lockstep and "saved_model" not in session.extra:
+        return True, warnings
+    if (folder / (saved := f"{MODEL_FOLDER}/{outline.weights_file}")).exists():
+        warnings.append(f"warning: {saved} is from an earlier step; checkpoint.save_model=true would replace it")
+    if is_stopped and not scenario.lockstep:
         # The workers in this checkpoint are at different steps, so the model cannot be gathered from it.
-        checkpoint = _locate_checkpoint(folder, session.recorder.steps[-1]["step"])
+        checkpoint = _locate_checkpoint(folder, recorder.steps[-1]["step"])
         if checkpoint.is_dir():
             with atomic_file_set(checkpoint, last=WEIGHTS_FILE) as draft:
-                _write_weights(state, draft / WEIGHTS_FILE, session.log)
-    return {name: x for name, x in values.items() if name not in buffers}, add_stored_names(state, own)
+                warnings += model.write(draft, is_complete=False)
+    return False, warnings
 
 
 def _locate_checkpoint(run: Path, step: int) -> Path:

@@ -114,7 +114,9 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
     job = replace(build_job(scenario, build_task(scenario)), pads_stacks=checkpoint.pads_stacks)
     if isinstance(log, EventLog):
         snapshot = Snapshot(get_saved_parts(checkpoint), EventLog(scenario.workers), replay=False)
-        stored = run_to_boundary(build_event_engine(scenario, job), scenario.mesh.shape, snapshot, 0)
+        with build_event_engine(scenario, job) as workers:
+            run_to_boundary(workers, scenario.mesh.shape, snapshot, 0)
+            stored = workers.parameters()
     else:
         with build_engine(scenario, job, checkpoint=checkpoint) as engine:
             engine.restore(upgrade_states(checkpoint, engine, job)[0], checkpoint.step)

@@ -28,7 +28,17 @@ from simdist.registry import MAIN, hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.start_state import StartState, check_commits, check_libraries, check_start, describe_start
+from simdist.runs.start_state import (
+    StartState,
+    check_commits,
+    check_libraries,
+    check_start,
+    describe_start,
+    find_versions,
+    list_libraries,
+    pin_commits,
+)
+from simdist.runs.user_code import pin_value
 from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_commits, attach_config, get_attached_config, get_commits
@@ -52,7 +62,7 @@ class DriverInputs:
         files: hashes of the timing inputs (graphs, traces and profiles) and of the schedule's, by path.
         model: the configuration of the model, if it comes from a stored run.
         tensors: the weights of the modules that a ``module`` workload builds outside its model function.
-        start: the model that the driver has built, if it has.
+        start: the model that the driver or a node has built for comparison, if any.
         store_name: the name under which the processes of a machine share an offloaded model.
         commits: the commit of each model or tokenizer from huggingface.co.
         inputs: the result of :func:`hash_inputs`, if the driver builds no model.
@@ -79,6 +89,18 @@ class DriverInputs:
         # The nodes get the tensors that the driver has cached.
         start = replace(describe_start(scenario, task, "the driver"), may_be_cached=False)
         return replace(inputs, start=start, store_name=get_store_name(task))
+
+    @classmethod
+    def for_cluster(cls, scenario: Scenario, libraries: Iterable[str] = ()) -> DriverInputs:
+        """Like :meth:`from_scenario`, with all that a node can be compared with if the driver builds no model.
+
+        Args:
+            libraries: packages that the model is known to use, besides those that the scenario names.
+        """
+        scenario = pin_commits(scenario)
+        hashes = pin_value(("inputs", describe_workload(scenario), scenario.seed), partial(hash_inputs, scenario))
+        inputs = cls.from_scenario(scenario, None)
+        return replace(inputs, inputs=hashes, libraries=find_versions([*libraries, *list_libraries(scenario)]))
 
     @classmethod
     def from_scenario(cls, scenario: Scenario, data: str | None, tensors: SharedTensors | None = None) -> DriverInputs:
@@ -174,6 +196,11 @@ def capture_tensors(scenario: Scenario) -> SharedTensors | None:
         with suppress(InputError):
             return SharedTensors(functions, scenario.seed)
     return None
+
+
+def describe_workload(scenario: Scenario) -> str:
+    """Return a key that is equal for scenarios that build the same model and data from the same seed."""
+    return repr((scenario.to_dict()["workload"], scenario.dtype))
 
 
 def hash_inputs(scenario: Scenario) -> dict[str, str]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
@@ -11,9 +11,9 @@ import torch
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.compat.checkpoint_states import upgrade_states
-from simdist.engines.checkpoint_state import META, SavedBlock, SerializedBlock
+from simdist.engines.checkpoint_state import META, SavedBlock, SerializedBlock, StateSource
 from simdist.engines.cohort.stacked_block import block_submesh
-from simdist.engines.engine import Engine, LocalEngine
+from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError
 from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
 from simdist.parallelism.resharding.tensors import Grid
@@ -24,6 +24,36 @@ from simdist.runs.builders import build_program, build_wiring
 from simdist.scenario import Scenario
 from simdist.schedules import Job
 from simdist.schedules.schedule import Schedule
+
+
+@dataclass(frozen=True)
+class ConvertedStates:
+    """A checkpoint's states for the resumed run, with notes on what a new format or mesh could not carry over."""
+
+    parts: Sequence[SerializedBlock]
+    format_notes: Sequence[str] = ()
+    mesh_notes: Sequence[str] = ()
+
+
+def needs_conversion(scenario: Scenario, job: Job, checkpoint: Checkpoint) -> bool:
+    """Return whether :func:`convert_states` changes the states. This reads none of them."""
+    return checkpoint.format in OLD_FORMATS or needs_resharding(checkpoint, job)
+
+
+def convert_states(scenario: Scenario, job: Job, checkpoint: Checkpoint, engine: StateSource) -> ConvertedStates:
+    """Return a checkpoint's states in the current format, and for the mesh of ``job``.
+
+    Args:
+        engine: an engine that has started but not run a step. Its initial states serve as templates.
+
+    Raises:
+        InputError: if the states do not fit the model, or have no equivalent on the new mesh.
+    """
+    if not needs_resharding(checkpoint, job):
+        return ConvertedStates(*upgrade_states(checkpoint, engine, job))
+    upgraded, format_notes = upgrade_on_saved_mesh(checkpoint, scenario, job)
+    parts, mesh_notes = reshard_checkpoint(upgraded, engine, scenario.schedule, job)
+    return ConvertedStates(parts, format_notes, mesh_notes)
 
 
 def needs_resharding(checkpoint: Checkpoint, job: Job) -> bool:
@@ -46,7 +76,7 @@ def upgrade_on_saved_mesh(checkpoint: Checkpoint, scenario: Scenario, job: Job) 
 
 
 def reshard_checkpoint(
-    checkpoint: Checkpoint, engine: Engine, schedule: Schedule, job: Job
+    checkpoint: Checkpoint, engine: StateSource, schedule: Schedule, job: Job
 ) -> tuple[list[SerializedBlock], list[str]]:
     """Return the worker states for the mesh of ``job``, and notes on state that was not carried over unchanged.
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import ExitStack, suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 from simdist.compat.exact_chunks import CHUNKS_KEY, find_former_chunks
 from simdist.compat.former_timing import find_former_timing
-from simdist.compat.padded_runs import PADDING_KEY, find_former_padding, has_padded_states, needs_padding
+from simdist.compat.padded_runs import (
+    PADDING_KEY,
+    find_former_padding,
+    has_old_checkpoints,
+    has_padded_states,
+    has_uneven_stacks,
+)
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
@@ -26,18 +32,19 @@ from simdist.results.launched_scripts import is_launched
 from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
+from simdist.runs.host_choice import open_job
+from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
-from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run, run
-from simdist.runs.start_state import StartState, describe_start, pin_commits, review_resumed_start
+from simdist.runs.start_state import StartState, pin_commits, review_resumed_start
 from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
-from simdist.scenario.stored_models import describe_model, restore_model
+from simdist.scenario.stored_models import restore_model
 from simdist.schedules import Job
 
 
@@ -155,26 +162,53 @@ def resume_locked(
     if chunks := find_former_chunks(folder, scenario.to_dict()):
         scenario = override(scenario, chunks)
         environment = {**environment, CHUNKS_KEY: True}
-    with show_loading(progress is True):
-        pin_user_code(scenario.to_dict())
-        scenario = pin_commits(scenario)
-        job, simulator = prepare_run(scenario)
-        if needs_padding(folder, scenario, job) and (padding := find_former_padding(folder, scenario)):
-            scenario = override(scenario, padding)
-            environment = {**environment, PADDING_KEY: scenario.mesh.send_padding}
-        if scenario.mesh.exchange_options.sends_padding or has_padded_states(folder, scenario):
-            job = replace(job, pads_stacks=True)
-    task = job.task
+    with ExitStack() as resources:
+        with show_loading(progress is True):
+            pin_user_code(scenario.to_dict())
+            host, simulator = resources.enter_context(open_job(pin_commits(scenario), ray_address))
+            environment = _keep_padding(folder, host, environment)
+        environment = _compare_data(folder, host, environment)
+        recorder = _prepare_folder(folder, host, environment, summary)
+        execute_run(host, simulator, recorder, progress, ray_address, hooks, changes=changes)
+    return True
+
+
+def _keep_padding(folder: Path, host: JobHost, environment: Mapping[str, Any]) -> dict[str, Any]:
+    """Make the job pad its stacks if the run's release did, and return the environment that records it."""
+    scenario = host.scenario
+    is_padded = has_old_checkpoints(folder) and host.call(has_uneven_stacks)
+    padding = find_former_padding(folder, scenario) if is_padded else {}
+    scenario = override(scenario, padding)
+    if padding or scenario.mesh.exchange_options.sends_padding or has_padded_states(folder, scenario):
+        host.pad_stacks(padding)
+    return {**environment, **({PADDING_KEY: scenario.mesh.send_padding} if padding else {})}
+
+
+def _compare_data(folder: Path, host: JobHost, environment: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the environment with the data's current hash and partition. Raise InputError if either has changed."""
     recorded = environment.get("data_sha256")
-    if recorded != task.data_hash:
-        if (note := explain_old_hash(folder, scenario.to_dict()["workload"], task, environment)) is None:
+    current = host.outline.data_hash
+    if recorded != current:
+        written = (folder / "environment.json").stat().st_mtime
+        if (note := host.call(_explain_old_hash, written, environment)) is None:
             raise InputError(
                 f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
-                f"{task.data_hash[:16]}); expected the same files, or a new run"
+                f"{current[:16]}); expected the same files, or a new run"
             )
-        job = replace(job, notes=(*job.notes, note))
-        environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
-    environment = update_partition_record(scenario, task, environment)
+        host.add_notes(note)
+        environment = {**environment, "data_sha256": current, "original_data_sha256": recorded}
+    return update_partition_record(host.outline.partition, environment)
+
+
+def _explain_old_hash(scenario: Scenario, job: Job, written: float, environment: Mapping[str, Any]) -> str | None:
+    return explain_old_hash(written, scenario.to_dict()["workload"], job.task, environment)
+
+
+def _prepare_folder(
+    folder: Path, host: JobHost, environment: Mapping[str, Any], summary: Mapping[str, Any]
+) -> Recorder:
+    """Add warnings about changed code and models to the job's notes, and return the recorder of the resumed run."""
+    scenario = host.scenario
     code = compare_user_code(environment, scenario.to_dict())
     may_differ = code.certain or code.doubts or summary.get("steps") == 0
     if may_differ and CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:
@@ -183,34 +217,32 @@ def resume_locked(
     # An edited file is reported by its path when the checkpoint is loaded.
     changed = [key for key, names in code.certain.items() if names or key.startswith(f"{MAIN}:")]
     remarks = [*(f"{code.describe(key)} since the run started" for key in changed), *code.doubts]
-    job = replace(job, notes=(*job.notes, *(f"warning: {remark}" for remark in remarks)))
-    job, environment = _compare_start(folder, scenario, job, environment)
+    host.add_notes(*(f"warning: {remark}" for remark in remarks))
+    environment = _compare_start(folder, host, environment)
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
-    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
+    environment = {**environment, "seed": scenario.seed, "notes": list(host.outline.notes)}
     outdated = (
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )
     recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated, changed_code=changed)
-    execute_run(scenario, job, simulator, recorder, progress, ray_address, hooks, changes=changes)
-    return True
+    return recorder
 
 
-def _compare_start(
-    folder: Path, scenario: Scenario, job: Job, environment: Mapping[str, Any]
-) -> tuple[Job, dict[str, Any]]:
-    """Return the job with warnings about a changed model or library, and the environment with the run's start."""
+def _compare_start(folder: Path, host: JobHost, environment: Mapping[str, Any]) -> dict[str, Any]:
+    """Add warnings about a changed model or library to the job's notes, and return the environment with its start."""
     stored = StartState.from_environment(environment)
-    own = describe_start(scenario, job.task, "the driver")
-    model = describe_model(scenario)
+    own = host.outline.start
+    model = deepcopy(host.outline.model)
     if stored is not None and not own.list_changed(stored) and own.libraries == stored.libraries:
-        return job, {**environment, **model}
+        return {**environment, **model}
     if CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:  # every step runs again
-        return job, {**environment, **model, **own.to_environment()}
+        return {**environment, **model, **own.to_environment()}
     if stored is None:  # an earlier release has started the run, perhaps from another commit
         model.get("model", {}).pop("commits", None)
-    warnings = () if stored is None else review_resumed_start(stored, own)
-    return replace(job, notes=(*job.notes, *warnings)), {**environment, **model}
+    else:
+        host.add_notes(*review_resumed_start(stored, own))
+    return {**environment, **model}
 
 
 def _keep_lockstep(scenario: Scenario, folder: Path) -> Scenario:

@@ -1,13 +1,13 @@
 """``simdist run``: execution of one scenario into a run folder.
 
-A run validates the scenario and builds its job (:mod:`simdist.runs.preparation`), and hands it to
+A run validates the scenario and builds its job (:mod:`simdist.runs.host_choice`), and hands it to
 :mod:`simdist.runs.driver`. ``simdist resume`` uses the same code.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -25,19 +25,17 @@ from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import read_summary
 from simdist.results.progress import Progress, print_summary, show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
-from simdist.runs.data_partition import describe_partition
 from simdist.runs.driver import complete_run
 from simdist.runs.folder import create_run_folder
+from simdist.runs.host_choice import open_job
+from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
-from simdist.runs.preparation import prepare_run
 from simdist.runs.session import Session
-from simdist.runs.start_state import describe_start, pin_commits
+from simdist.runs.start_state import pin_commits
 from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import find_custom_methods
-from simdist.scenario.stored_models import describe_model
-from simdist.schedules import Job
 from simdist.timing.step_time import StepSimulator
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import AsyncLogger
@@ -73,19 +71,18 @@ def run(
         reject_client_address(ray_address)
     elif scenario.engine.name == "ray":
         preload_workers()
-    with show_loading(progress is True):
-        pin_user_code(scenario.to_dict())
-        scenario = pin_commits(scenario)
-        job, simulator = prepare_run(scenario)
-        # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
-        environment = _describe_environment(scenario, job)
-    with defer_signals(), create_run_folder(scenario, out, environment) as (recorder, roll_back):
-        return execute_run(scenario, job, simulator, recorder, progress, ray_address, hooks, roll_back)
+    with ExitStack() as resources:
+        with show_loading(progress is True):
+            pin_user_code(scenario.to_dict())
+            # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
+            host, simulator = resources.enter_context(open_job(pin_commits(scenario), ray_address))
+            environment = _describe_environment(host)
+        with defer_signals(), create_run_folder(host.scenario, out, environment) as (recorder, roll_back):
+            return execute_run(host, simulator, recorder, progress, ray_address, hooks, roll_back)
 
 
 def execute_run(
-    scenario: Scenario,
-    job: Job,
+    host: JobHost,
     simulator: StepSimulator,
     recorder: Recorder,
     progress: bool | RunObserver,
@@ -105,11 +102,12 @@ def execute_run(
         InputError: if the input is invalid. No step has run in that case.
         RunError: if the run fails. The folder contains everything recorded up to the failure.
     """
+    scenario = host.scenario
     starting = "starting Ray and its actors" if scenario.engine.name == "ray" else "first step"
     with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
         observer = bar if isinstance(progress, bool) else progress
-        session = Session(scenario, job, simulator, recorder, observer, ray_address, hooks, changes)
-        for note in job.notes:
+        session = Session(host, simulator, recorder, observer, ray_address, hooks, changes)
+        for note in host.outline.notes:
             session.log(note)
         if ray_address is not None and scenario.engine.name != "ray":
             session.log(f"ray_address: has no effect with engine {scenario.engine.name!r}; set engine.name to 'ray'")
@@ -131,17 +129,18 @@ def execute_run(
     return recorder.folder
 
 
-def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
+def _describe_environment(host: JobHost) -> dict[str, Any]:
     """Return the run-specific entries of ``environment.json``."""
+    outline = host.outline
     return {
-        "seed": scenario.seed,
-        "data_sha256": job.task.data_hash,
-        **describe_user_code(scenario.to_dict()),
+        "seed": host.scenario.seed,
+        "data_sha256": outline.data_hash,
+        **describe_user_code(host.scenario.to_dict()),
         "arithmetic": get_fingerprint(),
-        "notes": list(job.notes),
-        **describe_partition(scenario, job.task),
-        **describe_model(scenario),
-        **describe_start(scenario, job.task, "the driver").to_environment(),
+        "notes": list(outline.notes),
+        **outline.partition,
+        **outline.model,
+        **outline.start.to_environment(),
     }
 
 

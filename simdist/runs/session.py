@@ -9,25 +9,21 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from simdist.communication.ledger import Ledger
 from simdist.engines.engine import BaseEngine
 from simdist.errors import Diverged
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.recorder import Recorder, params_sha256
+from simdist.results.io.recorder import Recorder
 from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.results.progress import Progress
-from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.folder import summarize_run
+from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.runs.user_code import list_modified
-from simdist.scenario import Scenario
-from simdist.schedules import Job
 from simdist.timing.step_time import StepSimulator
 from simdist.tracking.async_logger import NULL_LOGGER
 
@@ -39,6 +35,7 @@ class Session:
     """A training run in progress, which collects each step's metrics, logs messages and writes the results.
 
     Attributes:
+        host: the holder of the model and data.
         step_simulator: computes each step's simulated time, and selects the algorithm for each collective.
         ledger, trace: the table of all collectives and messages with their bytes, and the Perfetto timeline.
         extra: additional entries for ``summary.json``.
@@ -53,8 +50,7 @@ class Session:
 
     def __init__(
         self,
-        scenario: Scenario,
-        job: Job,
+        host: JobHost,
         simulator: StepSimulator,
         recorder: Recorder,
         progress: RunObserver,
@@ -62,10 +58,10 @@ class Session:
         hooks: RunCallbacks,
         changes: Mapping[str, Any],
     ) -> None:
-        self.scenario = scenario
-        self.job = job
+        self.scenario = host.scenario
+        self.host = host
         self.step_simulator = simulator
-        self._slow_links = build_link_traffic(scenario, simulator.network)
+        self._slow_links = build_link_traffic(host.scenario, simulator.network)
         self.recorder = recorder
         self.progress = progress
         self.extra: dict[str, Any] = {}
@@ -201,19 +197,16 @@ class Session:
                     f"(lr {self.scenario.optimizer.lr:g}); try a smaller optimizer.lr or a longer lr_schedule.warmup"
                 )
 
-    def save(self, status: str, params: dict[str, torch.Tensor] | None, peak_rss: int) -> dict[str, Any]:
+    def save(self, status: str, params_sha256: str | None, peak_rss: int) -> dict[str, Any]:
         """Write all result files to the run folder, and return the contents of ``summary.json``.
 
-        ``status`` is the run's outcome, such as ``"done"``. The final ``params``, if any, are only hashed. ``peak_rss``
-        is the peak host memory in bytes.
+        ``status`` is the run's outcome, such as ``"done"``. ``params_sha256`` is the hash of the final parameters,
+        if any. ``peak_rss`` is the peak host memory in bytes.
         """
         rows = self.recorder.steps
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
         metrics = {name: x for row in rows for name, x in row.items() if is_metric_column(name) and x is not None}
-        specs = [param for unit in self.job.task.units for param in unit.params]
-        parameters = sum(math.prod(spec.shape) for spec in specs)
-        trained = sum(math.prod(spec.shape) for spec in specs if spec.trained)
         summary = {
             "status": status,
             **summarize_run(self.scenario, self.recorder, self.ledger, self._slow_links),
@@ -222,20 +215,16 @@ class Session:
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
-            "parameters": parameters,
-            **({"trained_parameters": trained} if trained < parameters else {}),
-            "global_batch": round(self.job.task.samples_per_step * count_micro_batches(self.scenario)),
-            "batch_unit": self.job.task.unit,
-            **({"unequal_batches": True} if self.job.task.differs_from_plan else {}),
+            **self.host.outline.sizes,
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),
             **self.scenario.schedule.summarize(self.scenario.mesh.shape, self.scenario.seed),
-            **self._summarize_privacy(),
+            **self.host.outline.privacy["mesh_changes" in self.extra],
             "wall_seconds": self.wall_seconds,
             "sent_bytes_total": self._sent,
             "sent_bytes_per_worker_per_step": self._sent / self.scenario.workers / len(rows) if rows else 0.0,
-            "params_sha256": params_sha256(params) if params is not None else None,
+            "params_sha256": params_sha256,
             "peak_rss_bytes": peak_rss,
             **self.recorder.arithmetic,
             **self.extra,
@@ -247,13 +236,6 @@ class Session:
         self.tracker_logger.end(rows, summary)
         self.hooks.publish(self.recorder.folder)
         return summary
-
-    def _summarize_privacy(self) -> dict[str, Any]:
-        if self.scenario.privacy is None:
-            return {}
-        from simdist.runs.privacy_accounting import summarize_privacy
-
-        return summarize_privacy(self.scenario, self.job, "mesh_changes" in self.extra)
 
 
 def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:

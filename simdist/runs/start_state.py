@@ -25,7 +25,13 @@ from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.user_code import list_reached_packages, pin_value
 from simdist.runs.user_state import is_built_again
 from simdist.scenario import Scenario
-from simdist.scenario.stored_models import attach_commits, describe_model, get_commits, list_hub_models
+from simdist.scenario.stored_models import (
+    attach_commits,
+    describe_model,
+    get_commits,
+    list_hub_models,
+    list_model_libraries,
+)
 from simdist.settings import is_built_in
 from simdist.workloads.config_snapshots import list_differences
 from simdist.workloads.rng import checksum, seed_global_rngs
@@ -63,7 +69,8 @@ class StartState:
 
     def to_environment(self) -> dict[str, Any]:
         """Return the entries of ``environment.json``."""
-        return {"libraries": dict(self.libraries), "initial": {"weights": self.weights, "buffers": self.buffers}}
+        entries = {"libraries": dict(self.libraries), "initial": {"weights": self.weights, "buffers": self.buffers}}
+        return entries | {"initial_arithmetic": self.arithmetic}
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, Any]) -> StartState | None:
@@ -74,7 +81,8 @@ class StartState:
         buffers = initial.get("buffers", {})
         libraries = environment.get("libraries", {})
         commits = environment.get("model", {}).get("commits", {})
-        return cls("its start", weights, buffers, libraries, environment.get("arithmetic", {}), commits=commits)
+        arithmetic = environment.get("initial_arithmetic", environment.get("arithmetic", {}))
+        return cls("its start", weights, buffers, libraries, arithmetic, commits=commits)
 
     def list_changed(self, other: StartState) -> list[str]:
         """Return the tensors that ``other`` has with other values. Between processors, rounding does not count."""
@@ -208,7 +216,7 @@ def list_libraries(scenario: Scenario, classes: Iterable[type] = ()) -> list[str
     plain = scenario.to_dict()
     modules = {base.__module__ for kind in classes for base in kind.__mro__}
     modules |= {reference.source for reference in find_references(plain) if not reference.source.endswith(".py")}
-    packages = {module.partition(".")[0] for module in modules}
+    packages = {module.partition(".")[0] for module in modules} | list_model_libraries(scenario)
     reached = list_reached_packages(plain) - packages - VERSIONS.keys() - sys.stdlib_module_names
     return sorted((packages | {*filter(_uses_arrays, reached)}) - VERSIONS.keys() - sys.stdlib_module_names)
 

@@ -28,6 +28,11 @@ def is_built_again(scenario: Scenario) -> bool:
     return _builds[_get_builder(scenario.workload)] > 1
 
 
+def is_built_by_user(scenario: Scenario) -> bool:
+    """Return whether the scenario's model comes from the user's own function or workload class."""
+    return _get_builder(scenario.workload) is not None
+
+
 def _get_builder(workload: Workload) -> object:
     return workload.list_user_functions().get("model") if is_built_in(workload) else type(workload)
 

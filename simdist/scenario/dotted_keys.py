@@ -24,7 +24,10 @@ SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "privacy.noise": ("name", frozenset()),
     "network": ("topology", frozenset(Topology.model_fields) - {"topology"}),
     "overlap": ("policy", frozenset()),
-    "engine": ("name", frozenset({"device", "threads", "deterministic", "other_arithmetic", "lockstep", "streaming"})),
+    "engine": (
+        "name",
+        frozenset({"device", "threads", "deterministic", "other_arithmetic", "lockstep", "streaming", "driver_builds"}),
+    ),
     # ``profile`` is not shared, because it was measured on a specific device.
     "compute": ("device", _SOFTWARE_KEYS | {"mfu", "mbu", "codec", "speeds", "groups", "stragglers"}),
     "compute.stragglers": ("name", frozenset()),

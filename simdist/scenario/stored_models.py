@@ -72,6 +72,11 @@ def list_hub_models(scenario: BaseModel) -> Mapping[str, str]:
     return {} if (workload := _get_workload(scenario)) is None else workload.hub_models
 
 
+def list_model_libraries(scenario: BaseModel) -> set[str]:
+    """Return the packages that are known to define a scenario's model before it is built."""
+    return set() if _get_workload(scenario) is None else {"transformers"}
+
+
 def get_commits(scenario: BaseModel) -> Mapping[str, str]:
     """Return the commits that a scenario carries in place of those revisions."""
     return {} if (workload := _get_workload(scenario)) is None else workload.commits

@@ -1,5 +1,6 @@
 """Runs on records from before numerics revision 5 recognize their data and keep their weights."""
 
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -22,9 +23,9 @@ ENVIRONMENT = {
 def test_relabeled_records_are_recognized_unless_edited(edit, tmp_path):
     rows = [PAIR | {"history": [["a", "b"]]} | edit, {"messages": TURNS}] * 5
     data = read(write(tmp_path / "data.jsonl", rows), TEMPLATE + "{{ '$' if not add_generation_prompt }}")
-    (tmp_path / "environment.json").touch()
     assert data.sha256() != ENVIRONMENT["data_sha256"]
-    assert (explain_old_hash(tmp_path, {}, SimpleNamespace(batches=data), ENVIRONMENT) is None) == bool(edit)
+    note = explain_old_hash(time.time(), {}, SimpleNamespace(batches=data), ENVIRONMENT)
+    assert (note is None) == bool(edit)
 
 
 @pytest.mark.parametrize(("case", "pinned"), [("lora-chat", {"workload.average_tokens": False}), ("folder-width", {})])

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,7 @@ from simdist import Scenario, StudySettings, Sweep
 from simdist.commands.options import SweepOptions
 from simdist.commands.study_command import study_command
 from simdist.errors import InputError, RunError
-from simdist.runs import builders
-from simdist.runs.sweep import shared_starts
+from simdist.runs import builders, input_consistency
 from simdist.scenario.overrides import override
 from tests.ray.several_nodes import STORE, cluster_of
 
@@ -112,6 +112,41 @@ def test_a_stale_node_is_refused(address, model, named):
         simdist.run(describe(model, engine={"name": "ray", "actors": 2}), ray_address=address, progress=False)
 
 
+def test_a_head_without_transformers_runs_on_nodes_that_have_it(address, monkeypatch):
+    scenario = override(describe("both"), {"workload.revision": NEW})  # this head cannot say which main is current
+    expected = simdist.run(scenario, progress=False)
+    for name in ("transformers", "huggingface_hub"):
+        monkeypatch.setitem(sys.modules, name, None)
+    monkeypatch.setattr(builders, "build_workload", None)
+    found = simdist.run(scenario, settings={"engine.name": "ray"}, ray_address=address, progress=False)
+    assert found.record.environment["model"] == expected.record.environment["model"]
+    files = [{x.name: x.read_bytes() for x in run.folder.glob("model/*")} for run in (found, expected)]
+    assert files[0] == files[1] != {}
+
+
+@pytest.mark.exhaustive
+def test_a_model_in_the_working_directory_is_recorded_with_the_drivers_path(address, caches):
+    shutil.copytree(caches / "driver/models--lab--both/snapshots" / NEW, "base")
+    scenario = override(describe("both"), {"workload.model": str(Path("base").absolute())})
+    expected = simdist.run(scenario, progress=False)
+    found = simdist.run(scenario, settings={"engine.name": "ray"}, ray_address=address, progress=False)
+    assert found.record.environment["model"] == expected.record.environment["model"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_a_driver_that_builds_refuses_nodes_that_are_all_stale(address, monkeypatch, is_sweep):
+    monkeypatch.setenv("STORED_BIAS", "3")
+    if is_sweep:
+        start = partial(
+            simdist.sweep, Sweep(base=describe("module", engine={"driver_builds": True}), over={"seed": [0]})
+        )
+    else:
+        start = partial(simdist.run, describe("module", engine={"name": "ray", "actors": 1}))
+    with pytest.raises(RunError if is_sweep else InputError, match=r"than on the driver.*bias"):
+        start(ray_address=address, progress=False)
+
+
 def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
     with pytest.raises(RunError, match=r"other initial weights.*bias"):
         simdist.sweep(Sweep(base=describe("module"), over={"seed": [0, 1, 2, 3]}), out="out", ray_address=address)
@@ -121,7 +156,7 @@ def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
 
 @pytest.mark.exhaustive
 def test_the_drivers_library_versions_bind_a_sweep(address, monkeypatch):
-    monkeypatch.setattr(shared_starts, "find_versions", lambda names: {"transformers": "5.3.0"})
+    monkeypatch.setattr(input_consistency, "find_versions", lambda names: dict.fromkeys(names, "5.3.0"))
     with pytest.raises(RunError, match=r"transformers 5\.3\.0 on the driver; transformers .* on the Ray node"):
         simdist.sweep(Sweep(base=describe("both"), over={"seed": [0]}), ray_address=address, progress=False)
 

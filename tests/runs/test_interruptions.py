@@ -16,10 +16,9 @@ from simdist.errors import RunError, WorkersLost
 from simdist.machine import signals
 from simdist.results.io import recorder
 from simdist.results.io.checkpoints import CheckpointManager
-from simdist.runs import driver, resume, runner
+from simdist.runs import driver, host_choice, job_host, runner
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.event.record import EventRecord
-from simdist.runs.lockstep import record
 from simdist.runs.lockstep.record import LockstepRecord
 from simdist.runs.observers import SweepObserver
 from simdist.runs.session import Session
@@ -154,7 +153,9 @@ def test_command_exits_with_130_after_a_signal_in_the_last_step(call, before_cal
     assert read_state() == ("done", STEPS)
 
 
-@pytest.mark.parametrize("where", [(runner, "prepare_run"), (recorder.Recorder, "begin"), (record, "build_engine")])
+@pytest.mark.parametrize(
+    "where", [(host_choice, "prepare_run"), (recorder.Recorder, "begin"), (job_host, "build_engine")]
+)
 def test_signal_before_the_first_step_leaves_no_folder(where, before_call):
     before_call(*where)
     interrupt(simdist.run, make_scenario(), "run")
@@ -166,7 +167,7 @@ def test_signal_that_user_code_catches_still_stops_the_run(before_call):
         with suppress(KeyboardInterrupt):
             terminate()
 
-    before_call(runner, "prepare_run", action=swallow)
+    before_call(host_choice, "prepare_run", action=swallow)
     interrupt(simdist.run, make_scenario(), "run")
     assert not Path("run").exists()
 
@@ -200,7 +201,7 @@ def test_second_signal_keeps_the_summary_of_a_finished_run(before_call, monkeypa
 
 
 @pytest.mark.parametrize(
-    "where", [(CheckpointManager, "latest", 2), (record, "build_engine", 2), (Session, "restore_rows", 1)]
+    "where", [(CheckpointManager, "latest", 2), (job_host, "build_engine", 2), (Session, "restore_rows", 1)]
 )
 def test_signal_during_a_recovery_keeps_the_steps_before_the_loss(where, before_call, whole):
     before_call(LockstepRecord, "add", 4, lose_workers)
@@ -230,13 +231,13 @@ def test_signal_that_also_ends_the_workers_starts_no_recovery(before_call):
 def test_resume_that_cannot_start_keeps_the_saved_results(before_call):
     simdist.run(make_scenario(), "run", on_step=lambda row: row["step"] == 3, progress=False)
     before = contents(Path("run"))
-    before_call(record, "build_engine", action=lambda: 1 / 0)
+    before_call(job_host, "build_engine", action=lambda: 1 / 0)
     with pytest.raises(RunError, match="resumes after step 3"):
         simdist.resume("run", progress=False)
     assert contents(Path("run")) == before
 
 
-@pytest.mark.parametrize("where", [(resume, "prepare_run"), (record, "build_engine"), (Session, "restore_rows")])
+@pytest.mark.parametrize("where", [(host_choice, "prepare_run"), (job_host, "build_engine"), (Session, "restore_rows")])
 def test_signal_while_a_resume_starts_changes_nothing_and_its_hint_has_the_overrides(where, before_call, call):
     simdist.run(make_scenario(), "run", progress=False)
     before = contents(Path("run"))
@@ -258,9 +259,9 @@ def test_signal_just_after_an_extension_removed_the_summary_writes_a_new_one(bef
 
 @pytest.mark.parametrize(("action", "status"), [(terminate, 130), (lose_workers, 3)])
 def test_every_hint_has_the_ray_address(action, status, before_call, call, monkeypatch):
-    build = record.build_engine
-    monkeypatch.setattr(record, "build_engine", lambda scenario, job, *_: build(make_scenario(), job))
-    Path("in.yaml").write_text(make_scenario(engine={"name": "ray", "retries": 0}).to_yaml())
+    build = job_host.build_engine
+    monkeypatch.setattr(job_host, "build_engine", lambda scenario, job, *_: build(make_scenario(), job))
+    Path("in.yaml").write_text(make_scenario(engine={"name": "ray", "retries": 0, "driver_builds": True}).to_yaml())
     before_call(LockstepRecord, "add", 3, action)
     result = call("run", "in.yaml", "--out=my run", "--ray-address", ADDRESS)
     assert result[0] == status

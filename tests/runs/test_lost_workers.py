@@ -20,7 +20,7 @@ from simdist.engines.lockstep import StepOutcome
 from simdist.errors import WorkersLost
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.io import atomic, checkpoints, recorder
-from simdist.runs import builders
+from simdist.runs import builders, job_host
 from simdist.runs.event.record import EventRecord
 from simdist.runs.lockstep import record
 from tests.engines.test_checkpoint_state import scenario
@@ -79,7 +79,7 @@ def frail(monkeypatch: pytest.MonkeyPatch) -> set[int]:
         engine.__class__ = Frail
         return engine
 
-    monkeypatch.setattr(record, "build_engine", fragile)
+    monkeypatch.setattr(job_host, "build_engine", fragile)
     Frail.losses = set()
     return Frail.losses
 

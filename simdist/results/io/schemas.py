@@ -205,6 +205,7 @@ class Environment(FileSchema):
     data_partition: DataPartition | None = None
     libraries: dict[str, str] = Field(default_factory=dict)
     initial: dict[str, dict[str, _TensorSummary]] = Field(default_factory=dict)
+    initial_arithmetic: dict[str, Any] = Field(default_factory=dict)
     scenario_sha256: str = ""
     arithmetic: dict[str, Any] = Field(default_factory=dict)
     arithmetic_changes: list[ArithmeticChange] = Field(default_factory=list)

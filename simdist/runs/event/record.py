@@ -9,8 +9,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import WaveOps
 from simdist.communication.event_log import EventLog, StepMetrics
@@ -26,9 +24,10 @@ from simdist.program import MeshShape
 from simdist.results.io.checkpoints import Checkpoint
 from simdist.results.io.recorder import STEPS_SCHEMA
 from simdist.results.io.taken_buckets import summarize_buckets
-from simdist.runs.builders import build_event_engine, is_paced
+from simdist.runs.builders import is_paced
 from simdist.runs.checkpointing import RunCheckpointer, get_saved_parts
 from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
+from simdist.runs.final_model import FinalModel
 from simdist.runs.rank_collapse_warning import RankMonitor
 from simdist.runs.session import Session
 from simdist.runs.timing_builders import build_timeline
@@ -59,7 +58,7 @@ class EventRecord:
         self._resources = resources
         scenario = session.scenario
         share_cpus = bool(session.extra.get("recoveries"))
-        engine = build_event_engine(scenario, session.job, session.ray_address, share_cpus)
+        engine = session.host.build_event_engine(session.ray_address, share_cpus)
         self.engine = resources.enter_context(engine)
         self._ranks = RankMonitor(session.log)
         self.program = EventLog(scenario.workers)
@@ -132,12 +131,12 @@ class EventRecord:
     def finish(self) -> dict[str, Any]:
         return self.accounting.finish(self.session.trace) | summarize_buckets(self._timeline.buckets)
 
-    def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
+    def collect_results(self) -> tuple[FinalModel | None, int]:
         session = self.session
         scenario = self.session.scenario
         peak = self.engine.peak_rss_bytes()
         if not session.stopped:
-            return self.engine.parameters(), peak
+            return session.host.collect_model(self.engine), peak
         try:
             if scenario.schedule.timeless:
                 snapshot = [one for one in self._snapshots if one.frontier <= self.step][-1]
@@ -150,8 +149,9 @@ class EventRecord:
             if last - snapshot.frontier > 2 * SNAPSHOT_EVERY:
                 session.log(f"repeating steps {snapshot.frontier} to {last} for the final model, as workers ran ahead")
             self._resources.close()
-            self.engine = build_event_engine(scenario, session.job, session.ray_address)
-            return run_to_boundary(self.engine, scenario.mesh.shape, snapshot, last), peak
+            with session.host.build_event_engine(session.ray_address, False) as self.engine:
+                run_to_boundary(self.engine, scenario.mesh.shape, snapshot, last)
+                return session.host.collect_model(self.engine), peak
         except (ProgramError, DeadlockError) as error:
             session.log(f"warning: there is no final model, as the workers cannot end after step {self.step}: {error}")
             return None, peak
@@ -234,17 +234,15 @@ class EventRecord:
         session.restore_rows(rows, list(session.recorder.diagnostic_rows))
 
 
-def run_to_boundary(engine: EventEngine, mesh: MeshShape, snapshot: Snapshot, last: int) -> dict[str, Tensor] | None:
-    """Start ``engine`` from ``snapshot``, end each worker once it has completed step ``last``, and return the model.
+def run_to_boundary(engine: EventEngine, mesh: MeshShape, snapshot: Snapshot, last: int) -> None:
+    """Continue a started ``engine`` from ``snapshot``, and end each worker once it has completed step ``last``.
 
     Raises:
         DeadlockError: if a worker needs a message from a later step.
     """
-    with engine:
-        payload_refs = engine.restore(snapshot.parts, last, snapshot.replay)
-        clock = build_instant_timeline(*mesh.sizes)
-        EventLoop(engine, clock, DiagnosticsListener(None), snapshot.copy_log(), payload_refs, timed=False).run()
-        return engine.parameters()
+    payload_refs = engine.restore(snapshot.parts, last, snapshot.replay)
+    clock = build_instant_timeline(*mesh.sizes)
+    EventLoop(engine, clock, DiagnosticsListener(None), snapshot.copy_log(), payload_refs, timed=False).run()
 
 
 def make_wall_clock_pacer(

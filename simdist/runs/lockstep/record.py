@@ -6,8 +6,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
 from simdist.communication.descriptors import StepOps
 from simdist.engines.engine import StepGate
 from simdist.engines.lockstep import StepOutcome
@@ -18,8 +16,8 @@ from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.schemas import MeshChange
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.results.io.taken_buckets import summarize_buckets
-from simdist.runs.builders import build_engine
 from simdist.runs.checkpointing import RunCheckpointer
+from simdist.runs.final_model import FinalModel
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
 from simdist.runs.rank_collapse_warning import RankMonitor
@@ -41,9 +39,9 @@ class LockstepRecord:
         self.session = session
         # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
         share_cpus = bool(session.extra.get("recoveries"))
-        engine = build_engine(session.scenario, session.job, session.ray_address, share_cpus, checkpoint)
+        engine = session.host.build_engine(session.ray_address, share_cpus, checkpoint)
         self.engine = resources.enter_context(engine)
-        session.streams_module = session.job.task.shares_module and getattr(engine, "streams", False)
+        session.streams_module = session.host.outline.shares_module and getattr(engine, "streams", False)
         self._ranks = RankMonitor(session.log)
         self.clock = LockstepClock(session.step_simulator)
         self.program = ProgramFile()
@@ -78,8 +76,8 @@ class LockstepRecord:
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
         return self.engine.write(folder)
 
-    def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
-        return self.engine.parameters(), self.engine.peak_rss_bytes()
+    def collect_results(self) -> tuple[FinalModel | None, int]:
+        return self.session.host.collect_model(self.engine), self.engine.peak_rss_bytes()
 
     def add(self, outcome: StepOutcome) -> None:
         """Simulate the time of a step that the workers have finished, and record its metrics and bytes sent."""

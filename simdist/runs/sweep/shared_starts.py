@@ -7,7 +7,7 @@ builds the model. Every other node builds it with the same seed, and compares, b
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -20,13 +20,11 @@ from simdist.machine.terminal import print_notice
 from simdist.ray.notices import post_notice
 from simdist.ray.runtime_env import format_node_name, get_node_id
 from simdist.runs.builders import build_task
-from simdist.runs.input_consistency import DriverInputs, hash_inputs
+from simdist.runs.input_consistency import DriverInputs, describe_workload
 from simdist.runs.start_state import (
     StartState,
     check_start,
     describe_start,
-    find_versions,
-    list_libraries,
     pin_commits,
 )
 from simdist.runs.sweep.runner import Point, format_point_error
@@ -46,11 +44,11 @@ _RESULT_FILE = "result.pickle"
 
 @dataclass(frozen=True)
 class SharedStart:
-    """The model that the Ray node with the ID ``node`` has built with ``seed``."""
+    """The model that the Ray node with the ID ``node``, or else the driver, has built with ``seed``."""
 
     state: StartState
     seed: int
-    node: str
+    node: str | None
 
 
 #: In a task's process, its own start for each that it was compared with. Only a first build is free of caches.
@@ -69,18 +67,7 @@ def pack_inputs(scenario: Scenario, start: SharedStart | None) -> DriverInputs:
     """Return a point's scenario for a task. With a ``start``, that runs on a cluster, and compares its inputs."""
     if start is None:
         return DriverInputs.from_scenario(pin_commits(scenario), None)
-    return _pack_for_cluster(attach_commits(scenario, start.state.commits), start.state.libraries)
-
-
-def _pack_for_cluster(scenario: Scenario, libraries: Iterable[str] = ()) -> DriverInputs:
-    scenario = pin_commits(scenario)
-    hashes = pin_value(("inputs", _describe_workload(scenario), scenario.seed), partial(hash_inputs, scenario))
-    inputs = DriverInputs.from_scenario(scenario, None)
-    return replace(inputs, inputs=hashes, libraries=find_versions([*libraries, *list_libraries(scenario)]))
-
-
-def _describe_workload(scenario: Scenario) -> str:
-    return repr((scenario.to_dict()["workload"], scenario.dtype))
+    return DriverInputs.for_cluster(attach_commits(scenario, start.state.commits), start.state.libraries)
 
 
 def inspect_model(function: Callable[[Scenario], T], scenario: Scenario) -> T:
@@ -106,15 +93,33 @@ def find_starts(points: Sequence[Point]) -> tuple[dict[str, SharedStart], dict[s
         By the name of a point: its start, and else the error with which it could not be built.
     """
     known: dict[str, SharedStart] = pin_value("starts", dict)
-    workloads = {point.name: _describe_workload(point.scenario) for point in points}
+    workloads = {point.name: describe_workload(point.scenario) for point in points}
     failures: dict[str, str] = {}
     # A point may fail for its mesh or its optimizer, so the next one of the workload takes its turn.
     while waiting := [one for one in points if workloads[one.name] not in known and one.name not in failures]:
         first = {workloads[point.name]: point for point in reversed(waiting)}.values()
-        starts, failed = _call_on_nodes(_build_start, {point.name: point.scenario for point in first})
+        starts, failed = _build_starts({point.name: point.scenario for point in first})
         failures |= failed
         known |= {workloads[name]: start for name, start in starts.items()}
     return {name: known[workload] for name, workload in workloads.items() if name not in failures}, failures
+
+
+def _build_starts(scenarios: Mapping[str, Scenario]) -> tuple[dict[str, SharedStart], dict[str, str]]:
+    """Like :func:`_call_on_nodes` for the scenarios' starts, but follow ``engine.driver_builds``."""
+    remote = {name: scenario for name, scenario in scenarios.items() if not scenario.engine.driver_builds}
+    starts, failures = _call_on_nodes(_build_start, remote)
+    for name, scenario in ((name, scenario) for name, scenario in scenarios.items() if name not in remote):
+        try:
+            starts[name] = SharedStart(_describe_on_driver(pin_commits(scenario)), scenario.seed, None)
+        except InputError as error:
+            failures[name] = format_point_error(error)
+    return starts, failures
+
+
+@preserve_user_state()
+def _describe_on_driver(scenario: Scenario) -> StartState:
+    start = describe_start(scenario, build_task(scenario, hosts_workers=False), "the driver")
+    return replace(start, may_be_cached=False)  # the nodes get the tensors that the driver has cached
 
 
 def _call_on_nodes(
@@ -123,7 +128,9 @@ def _call_on_nodes(
     """Return by name the results of ``function`` on the cluster, and the error messages of the calls that fail."""
     from simdist.ray.tasks import run_folder_jobs
 
-    jobs = [make_job(name, partial(_call, function, _pack_for_cluster(one)), one) for name, one in scenarios.items()]
+    jobs = [
+        make_job(name, partial(_call, function, DriverInputs.for_cluster(one)), one) for name, one in scenarios.items()
+    ]
     with locked_tempdir() as scratch:
         messages = dict(run_folder_jobs(jobs, scratch, None, print_notice, here=False))
         files = {name: scratch / name / _RESULT_FILE for name, message in messages.items() if not message}
