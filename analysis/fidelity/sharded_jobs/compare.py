@@ -81,8 +81,9 @@ def describe_orders(steps: pd.DataFrame) -> str:
     own, formula = (costs[pairs[f"{name}_x"] <= pairs[f"{name}_y"]] for name in PREDICTORS)
     repeated = _count_close(compare_crossovers(steps.assign(measured=steps.early, simdist=steps.late)), "simdist")
     return (
-        "Two counts were added afterwards. The curves cross at such flat angles that the jobs' first three and last "
-        f"two steps agree on only {repeated} crossovers. Of {len(pairs)} pairs of methods on one link, simdist picks "
+        "The following counts are not part of the design. The measured crossovers are uncertain themselves, because "
+        "the curves cross at flat angles: the jobs' first three and last two steps agree on only "
+        f"{repeated} crossovers. Of {len(pairs)} pairs of methods on one link, simdist picks "
         f"the slower in {len(own)}, whose step is at most {max(own, default=0):.0%} longer. The formula does so in "
         f"{len(formula)}, with up to {max(formula, default=0):.0%}."
     )
