@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.results.io.run_reader import read_run
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.runs.resumed_runs import report_quickly
@@ -109,6 +110,14 @@ def test_a_report_names_an_invalid_setting(call, folder, key, value):
     status, message = call("report", str(folder))
     assert status == 2
     assert f"{key}: got {value!r}" in message
+
+
+def test_a_section_that_was_edited_to_a_bare_name_is_read_and_run(call, folder, tmp_path):
+    file = folder / "scenario.yaml"
+    file.write_text(dump_yaml(parse_yaml(file.read_text(), "a test") | {"schedule": "local_sgd"}))
+    assert read_run(folder).scenario["schedule"]["name"] == "local_sgd"
+    assert call("run", str(folder), "--out", str(tmp_path / "again"))[0] == 0
+    assert read_run(tmp_path / "again").scenario["schedule"]["name"] == "local_sgd"
 
 
 @pytest.mark.exhaustive(keep=["json"])

@@ -114,6 +114,7 @@ def test_load_and_retime(release, kind):
 
 
 @each_folder
+@pytest.mark.filterwarnings("ignore:compute.profile. measured on a CPU")
 def test_report(cli, kind):
     assert Path(cli(f"report {kind}")["report"]).is_file()
     notes = simdist.load(kind).summary.get("notes", []) if kind in LAUNCHES else []

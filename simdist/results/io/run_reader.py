@@ -29,6 +29,7 @@ from simdist.results.io.schemas import (
     Environment,
     Summary,
     damaged_file_error,
+    expand_section_names,
     hash_scenario,
     is_numeric_type,
     read_json,
@@ -424,7 +425,7 @@ def read_run(folder: Path) -> Run:
     """Load a run folder and its ``simdist retime`` results; the transfer log and diagnostics are read on demand."""
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
-    scenario = pin_exact_chunks(folder, pin_bucket_order(upgrade_scenario(saved)))
+    scenario = pin_exact_chunks(folder, pin_bucket_order(upgrade_scenario(expand_section_names(saved))))
     if is_launched(saved) and (folder / "environment.json").exists():
         scenario = add_script_version(scenario, read_json(folder / "environment.json", Environment))
     summary = read_json(folder / "summary.json", Summary)

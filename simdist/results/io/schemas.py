@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet
 from numpy.typing import NDArray
-from pydantic import ConfigDict, Field, ValidationError
+from pydantic import ConfigDict, Field, ValidationError, model_validator
 
 from simdist.errors import InputError
 from simdist.files.folder_format import check_format
@@ -269,6 +269,17 @@ class SavedScenario(FileSchema):
     evaluation: dict[str, Any] | None = None
     privacy: dict[str, Any] | None = None
     wire: dict[str, Any] | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_names(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+        return expand_section_names(data)
+
+
+def expand_section_names(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return saved settings with a section in place of each bare name, as in ``schedule: diloco``."""
+    names = {key: saved[key] for key in ("schedule", "engine") if isinstance(saved.get(key), str)}
+    return {**saved, **{key: {"name": name} for key, name in names.items()}}
 
 
 class SavedSweep(FileSchema):
