@@ -33,6 +33,7 @@ def is_lost_error(error: BaseException | None) -> bool:
 
     lost = (
         exceptions.RayActorError,
+        exceptions.ActorUnschedulableError,
         exceptions.OutOfMemoryError,
         exceptions.NodeDiedError,
         exceptions.LocalRayletDiedError,

@@ -219,7 +219,8 @@ class UnreservedPlacement(ActorPlacement):
         # Ray takes seconds to notice a dead node.
         node = next((node for node in nodes if not probe_dead_node(_get_address(node))), nodes[0])
         self.nodes = [_get_address(node)]
-        return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=True)}]
+        # With a soft affinity, Ray 2.61 may choose any node, including a head without CPUs.
+        return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)}]
 
     def _list_candidates(self) -> list[dict[str, Any]]:
         import ray

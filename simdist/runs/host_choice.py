@@ -59,7 +59,7 @@ def _build_for_comparison(scenario: Scenario, remote: JobHost) -> tuple[JobHost,
     if remote.outline.parameter_bytes <= MAX_DRIVER_SHARE * machine_memory():
         try:
             own = _build_here(scenario)
-        except InputError as error:
+        except Exception as error:  # a workload class may raise anything
             obstacle = f"this machine cannot build the model: {error}"
         else:
             print_notice("engine.driver_builds: true, to compare the nodes with what your code builds on this machine")

@@ -75,7 +75,8 @@ def away(project: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
     def connect_and_go(address: str | None, actors: int) -> bool:
         started = connect(address, actors)
-        project.rename(project.with_name("gone"))
+        if project.exists():
+            project.rename(project.with_name("gone"))
         return started
 
     return lambda: monkeypatch.setattr(ray_actors, "connect", connect_and_go)

@@ -72,7 +72,7 @@ class Impatient(engine.BlockActor):
 
 
 start = engine.ActorGroup.start
-engine.ActorGroup.start = lambda group, _, *arguments: start(group, Impatient, *arguments)
+engine.ActorGroup.start = lambda group, kind, *args: start(group, {engine.BlockActor: Impatient}.get(kind, kind), *args)
 """
 
 

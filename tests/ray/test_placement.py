@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import ray
 
-from simdist.ray.placement import ActorPlacement
+from simdist.ray.placement import ActorPlacement, UnreservedPlacement
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from tests.ray.several_nodes import cluster_of
@@ -53,3 +53,18 @@ def test_group_that_fits_on_no_node_is_split_across_nodes(address: str, taken: i
         assert len(places.reserve()) == actors
         assert len({*places.nodes}) == 3
         places.release()
+
+
+@pytest.mark.parametrize(("device", "gone", "expected"), [("cpu", None, 2), ("cpu", 2, 3), ("cuda", None, 4)])
+def test_an_idle_actor_is_bound_to_the_largest_node_that_can_train(device, gone, expected, monkeypatch):
+    resources = [{"memory": 9}, {"CPU": 1, "memory": 8}, {"CPU": 1, "memory": 7}, {"CPU": 4, "memory": 6}]
+    resources.append({"CPU": 1, "GPU": 1, "memory": 5})
+    nodes = [
+        {"NodeID": f"{i}" * 56, "Alive": i != 1, "Resources": own, "NodeManagerAddress": "node", "NodeManagerPort": i}
+        for i, own in enumerate(resources)
+    ]
+    monkeypatch.setattr("ray.nodes", lambda: nodes[::-1])
+    monkeypatch.setattr("simdist.ray.placement.probe_dead_node", lambda node: node.port == gone)
+    [options] = UnreservedPlacement(device).reserve()
+    assert options["num_cpus"] == 0
+    assert (options["scheduling_strategy"].node_id, options["scheduling_strategy"].soft) == (f"{expected}" * 56, False)
