@@ -88,7 +88,7 @@ test-selection: $(STAMP) ## choose the quick suite again, from coverage and dura
 	PYTHONPATH="$(CURDIR)/build/coverage" $(PYTEST) $(DURATIONS) -p tests.quick_selection
 	$(BIN)/python -m tests.quick_selection
 
-test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (about two hours; not in CI)
+test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (about an hour; not in CI)
 	$(PYTEST) --all-cases -m "not (gpu or root or bench)"
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device

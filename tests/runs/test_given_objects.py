@@ -154,13 +154,18 @@ def load_from_checkpoint(scenario):
     return simdist.load(folder).parameters
 
 
-SHAPES = ModuleShapes(model=given.shared_plain, inputs=given.make_inputs)
+def plan_shapes(scenario):
+    # How settings refer to a function depends on the working directory, so they are created in the test's.
+    shapes = ModuleShapes(model=given.shared_plain, inputs=given.make_inputs)
+    return simdist.plan(override(scenario, {"workload": shapes}))
+
+
 CALLS = {
     "sweep": lambda scenario: simdist.sweep(scenario, {"seed": [0, 1]}, progress=False),
     "tune": lambda scenario: simdist.tune(scenario, {"optimizer.lr": [0.1, 0.2]}, seeds=[5], trials=2, progress=False),
     "plan": lambda scenario: simdist.plan(scenario, {"mesh.stages": 2}),
     "plan-collate": lambda scenario: simdist.plan(scenario, SETTINGS["collate"]),
-    "plan-shapes": lambda scenario: simdist.plan(override(scenario, {"workload": SHAPES})),
+    "plan-shapes": plan_shapes,
     "check_method": lambda scenario: check_method(scenario, skip=("stacked", "retime", "sharding")),
     "parameters": load_from_checkpoint,
     "build": build_task,

@@ -2,7 +2,6 @@
 
 import pickle
 import sys
-from dataclasses import replace
 from types import ModuleType
 
 import pytest
@@ -89,6 +88,8 @@ def move_to(monkeypatch):
 
     monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)
     monkeypatch.setattr("simdist.ray.tasks.run_folder_jobs", run_here)
+    # A real node is a new process, which has not imported the files that earlier tests have edited.
+    monkeypatch.setattr("simdist.runs.input_consistency._user_module_files", set)
     return move
 
 
@@ -97,8 +98,8 @@ def test_a_node_compares_itself_before_a_point_of_another_seed(move_to, monkeypa
     scenarios = {"too long": make_scenario(steps=10**15), "first": make_scenario(), "second": make_scenario(seed=1)}
     move_to("node A")
     starts, failures = shared_starts.find_starts([Point(name, {}, one) for name, one in scenarios.items()])
-    assert [*failures] == ["too long"]
-    inputs = replace(shared_starts.pack_inputs(scenarios["second"], starts["second"]), imported={})
+    assert [*failures] == ["too long"], failures
+    inputs = shared_starts.pack_inputs(scenarios["second"], starts["second"])
     move_to("node B")
     assert shared_starts.load_checked(inputs, starts["second"]).seed == 1
     move_to("node C")

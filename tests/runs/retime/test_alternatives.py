@@ -116,7 +116,12 @@ def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     comparison = build_comparison([tmp_path], retime=grid, explained=True)
     assert not any(run.changes for run in comparison.runs)
     assert comparison.alternatives[0].name.startswith("with overlap.policy=dataflow")
-    assert sum("overlap" in one.name for one in comparison.alternatives) == 1
+    # The grid has eight buckets, and the report's own alternative has the best number.
+    assert [one.name for one in comparison.alternatives[1:] if "overlap" in one.name] == ["with overlap"]
+    grid = {"overlap": [{"policy": "dataflow", "buckets": "auto"}, {"policy": "none"}]}
+    simdist.retime(tmp_path, grid)
+    alternatives = build_comparison([tmp_path], retime=grid, explained=True).alternatives
+    assert sum("overlap" in one.name for one in alternatives) == 1
     grid = {"compute.mfu": [(count + 1) / 10 for count in range(MAX_REQUESTED_ALTERNATIVES + 3)]}
     simdist.retime(tmp_path, grid)
     conclusion = state_conclusion(build_comparison([tmp_path], retime=grid, explained=True))
