@@ -43,7 +43,8 @@ def complete_run(session: Session) -> dict[str, Any]:
             model, peak = train(session, saver)
         # The node that holds the final model can be lost too.
         with keep_releasing_pages():
-            return model, peak, None if model is None else _export(session, model)
+            state = None if model is None else _export(session, model)
+        return model, peak + session.host.measure_remote_memory(), state
 
     model, peak, state = retry_on_worker_loss(session, attempt)
     sha256 = None if model is None else model.outline.sha256

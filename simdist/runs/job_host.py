@@ -68,6 +68,10 @@ class JobHost(ABC):
         """Add messages to those of the :attr:`outline`."""
         self.outline = replace(self.outline, notes=(*self.outline.notes, *notes))
 
+    def measure_remote_memory(self) -> int:
+        """Return the peak bytes of the process that holds the job, or 0 if that is this one."""
+        return 0
+
     @abstractmethod
     def call(self, function: Callable[Concatenate[Scenario, Job, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Return ``function(scenario, job, ...)``. The function, its arguments and its result must be picklable."""

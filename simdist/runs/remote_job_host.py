@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from torch import Tensor
 
 from simdist.engines.checkpoint_state import SerializedBlock
-from simdist.engines.engine import Engine
+from simdist.engines.engine import Engine, peak_rss_bytes
 from simdist.engines.event.engine import EventEngine
 from simdist.errors import InputError
 from simdist.program.mapped_tensors import is_mapped, keep_releasing_pages, map_to_file
@@ -133,6 +133,9 @@ class RemoteJobHost(JobHost):
     def call(self, function: Callable[Concatenate[Scenario, Job, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         result: T = self._node.call(_NodeJob.call, function, args, kwargs)
         return result
+
+    def measure_remote_memory(self) -> int:
+        return self._node.call(lambda job: peak_rss_bytes())
 
     def pad_stacks(self, overrides: Mapping[str, Any]) -> None:
         self._node.call(_NodeJob.pad_stacks, overrides)

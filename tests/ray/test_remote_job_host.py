@@ -1,6 +1,7 @@
 """With a cluster's address, a node holds the run's model, and the results are those of one process."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,10 @@ import simdist
 from simdist import Scenario
 from simdist.errors import InputError
 from simdist.ray import actors, remote_object
+from simdist.ray.cluster import is_in_task
 from simdist.ray.engine import RayEngine
+from simdist.ray.file_transfer import CHUNK_BYTES
+from simdist.ray.runtime_env import PortableConfig
 from simdist.runs import builders, host_choice, remote_job_host, runner
 from tests.compat.test_checkpoints import copy_run
 
@@ -186,3 +190,26 @@ def test_an_error_of_the_nodes_validation_leaves_no_folder():
     with pytest.raises(InputError, match="4x2 and 5x3"):
         simdist.run(scenario, "run", progress=False, **place_on_cluster())
     assert not Path("run").exists()
+
+
+@pytest.mark.slow
+def test_the_peak_memory_includes_the_node_that_holds_the_model(monkeypatch):
+    monkeypatch.setattr(RayEngine, "peak_rss_bytes", lambda engine: 0)
+    assert simdist.run(describe(), "run", progress=False, **place_on_cluster()).summary["peak_rss_bytes"] > 2**24
+
+
+def test_a_file_of_several_chunks_arrives_whole(tmp_path):
+    with closing(remote_object.RemoteObject(lambda: b"ab", "a test", ADDRESS, "cpu", "")) as remote:
+        assert remote.call(lambda data: is_in_task())
+        size = remote.fill(
+            tmp_path, lambda data, folder, count: (folder / "file").write_bytes(data * count), CHUNK_BYTES
+        )
+    assert not is_in_task()
+    assert size == 2 * CHUNK_BYTES
+    assert (tmp_path / "file").read_bytes() == b"ab" * CHUNK_BYTES
+
+
+def test_a_nodes_paths_are_reported_as_the_drivers(tmp_path, monkeypatch):
+    monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: True)
+    found = PortableConfig({}, "/home", frozenset()).restore_paths({"notes": (f"read {tmp_path}/text", 1)})
+    assert found == {"notes": ["read /home/text", 1]}

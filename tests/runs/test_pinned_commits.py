@@ -10,7 +10,7 @@ import torch
 from simdist import Scenario
 from simdist.errors import InputError
 from simdist.runs.input_consistency import DriverInputs
-from simdist.runs.start_state import check_commits, pin_commits
+from simdist.runs.start_state import StartState, check_commits, list_libraries, pin_commits
 from simdist.runs.sweep import shared_starts
 from simdist.runs.sweep.runner import Point
 from simdist.runs.user_code import watch_user_code
@@ -121,3 +121,26 @@ def test_the_library_of_a_later_points_optimizer_is_compared_with_the_drivers(mo
     library.__version__ = "1.1"
     with pytest.raises(InputError, match=r"updates 1\.0 on the driver; updates 1\.1 on node A"):
         shared_starts.load_checked(inputs, starts["second"])
+
+
+def test_a_driver_that_builds_is_the_reference_for_every_node(move_to, monkeypatch):
+    scenario = make_scenario(engine={"driver_builds": True})
+    points = [Point("too long", {}, override(scenario, {"steps": 10**15})), Point("only", {}, scenario)]
+    move_to("node A")
+    starts, failures = shared_starts.find_starts(points)
+    assert [*failures] == ["too long"]
+    inputs = shared_starts.pack_inputs(scenario, starts["only"])
+    monkeypatch.setitem(DISK, "weight", 3.0)
+    with pytest.raises(InputError, match=r"node A than on the driver.*frozen"):
+        shared_starts.load_checked(inputs, starts["only"])
+
+
+def test_transformers_is_compared_before_a_node_builds_its_model():
+    scenario = Scenario(workload={"name": "transformers", "model": "lab/base"}, optimizer={"name": "sgd", "lr": 0.1})
+    assert "transformers" in list_libraries(scenario)
+    assert "transformers" not in list_libraries(make_scenario(workload="teacher"))
+
+
+def test_a_stored_start_keeps_the_arithmetic_of_the_node_that_built_it():
+    environment = {"arithmetic": {"cpu": "driver"}, **StartState("node", {}, {}, {}, {"cpu": "node"}).to_environment()}
+    assert StartState.from_environment(environment).arithmetic == {"cpu": "node"}
