@@ -61,6 +61,13 @@ def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tm
     assert_resumes_to_the_uninterrupted_results(name, tmp_path, {"engine": {"name": "inline"}})
 
 
+def test_a_run_that_starts_again_without_a_checkpoint_sends_no_padding(tmp_path):
+    folder = copy_run(f"{RELEASE}/padded-ray", tmp_path)
+    shutil.rmtree(folder / "checkpoints")
+    run = simdist.resume(folder, settings={"engine": {"name": "inline"}, "steps": 1}, progress=False)
+    assert run.scenario.mesh.send_padding is None
+
+
 def assert_resumes_to_the_released_bytes_and_time(name, parent, release):
     settings = {"engine": {"name": "inline"}} if name.endswith("-ray") else {}
     run = assert_resumes_to_the_uninterrupted_results(name, parent, settings, release)

@@ -1,6 +1,7 @@
 """The fitted link, the compute profile and the timed steps of ``simdist measure``, on known values."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ import torch.distributed as dist
 from simdist.calibration.nccl_reader import NcclTable
 from simdist.communication.descriptors import ComputeOp
 from simdist.errors import InputError
-from simdist.measurement import compute_clock
+from simdist.measurement import compute_clock, links
 from simdist.measurement.links import fit_network, simulate_sizes
 from simdist.measurement.methods import Window, find_window, match_job_schedule
 from simdist.measurement.result_file import write_result
@@ -110,3 +111,19 @@ def test_a_run_gets_the_profile_of_its_own_work(tmp_path):
     assert (unmeasured.profile, unmeasured.codecs) == ({("forward", None): 1, ("backward", None): 2}, None)
     with pytest.raises(InputError, match=r"workload\.depth=2 instead of 3"):
         build_compute(override(profiled, {"workload.depth": 3}))
+
+
+@pytest.mark.parametrize(("ranks_per_host", "expected"), [(4, {1: "all"}), (1, {4: "all"}), (2, {1: "host", 2: "all"})])
+def test_links_are_timed_within_a_host_and_between_hosts(ranks_per_host, expected, monkeypatch):
+    job = SimpleNamespace(
+        get_world_size=lambda: 4,
+        get_backend=lambda: "gloo",
+        group=SimpleNamespace(WORLD="all"),
+        new_subgroups=lambda size: ("host", []),
+    )
+    monkeypatch.setattr(links, "dist", job)
+    monkeypatch.setattr(links, "_time_sizes", lambda operation, group, device: ({1024: group}, {1024: group}))
+    monkeypatch.setattr(links, "fit_warm_cost", lambda seconds, ranks: (seconds, ranks))
+    tables, warm_cost = links.time_collectives("cpu", ranks_per_host)
+    assert tables == [links.NcclTable("all_reduce", n, ranks_per_host, "cpu", {1024: x}) for n, x in expected.items()]
+    assert warm_cost == ({1024: "all"}, 4)

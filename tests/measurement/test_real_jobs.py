@@ -25,7 +25,7 @@ def write_sweep(methods):
 @pytest.fixture
 def one_rank(monkeypatch, tmp_path):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    place = ranks.Placement(0, 1, 1, (tmp_path / "store").as_uri())
+    place = ranks.Placement(0, 1, None, (tmp_path / "store").as_uri())  # as under srun, which does not count the hosts
     monkeypatch.setattr(runner, "find_torchrun_placement", lambda: place)
     yield
     if dist.is_initialized():
@@ -77,6 +77,7 @@ def test_a_failure_keeps_the_earlier_results(call, one_rank, monkeypatch):
     result = parse_yaml(Path("measured.yaml").read_text(), "")
     assert "ZeroDivisionError" in result["error"]
     assert result["methods"]["first"]["loss_error"] < 1e-5
+    assert result["job"]["hosts"] == 1
 
 
 @pytest.mark.slow

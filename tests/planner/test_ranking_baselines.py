@@ -153,3 +153,8 @@ def test_a_compressed_method_does_not_quote_the_uncompressed_loss():
 def test_the_large_batch_is_bounded_and_never_smaller(batch, accumulate):
     listed = list_candidates(build_scenario({"accumulate": 2}), batch)
     assert [one.settings["accumulate"] for one in listed if "large batch" in one.label] == accumulate
+
+
+def test_the_column_of_one_site_is_explained(tmp_path, capsys):
+    compare_command({"model": build_scenario({})}, None, None, tmp_path / "out", None)
+    assert "\non one site: " in capsys.readouterr().out

@@ -1,6 +1,7 @@
 """The study that a plan writes has the plan's methods, mesh and bytes, and states what it cannot evaluate."""
 
 import math
+import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -142,6 +143,16 @@ def test_variants_lower_a_fixed_rank_and_try_the_unsharded_form():
     assert found == [(form, rank) for form in (None, "gather") for rank in (4, 3, 2, 1)]
 
 
+def test_a_method_without_a_fixed_rank_has_one_variant():
+    row = SimpleNamespace(candidate=CANDIDATES[0], plan=SimpleNamespace(scenario=build_cluster(SMALL)))
+    assert [*scaled_study._list_variants(row, None)] == [CANDIDATES[0].study]
+
+
+def test_every_learning_rate_of_a_study_is_of_a_size_that_trains():
+    rates = [x for one in CANDIDATES for key, x in (one.study or {}).items() if re.fullmatch(r"optimizer\..*lr", key)]
+    assert 0.001 <= min(rates) <= max(rates) <= 0.05
+
+
 @pytest.mark.parametrize(("factor", "is_named"), [(1.2, False), (1.3, True), (0.85, False), (0.75, True)])
 def test_other_bytes_than_the_plans_and_unsupported_methods_are_stated(factor, is_named):
     scaled = {"Sparse": scaled_study._ScaledMethod({}, None, factor), "Huge": None}
@@ -166,7 +177,8 @@ def test_the_users_method_borrows_the_rates_of_its_optimizer():
 )
 def test_few_rounds_are_stated(every, steps, reaches, diverged, words):
     run = SimpleNamespace(scenario={"schedule": {"every": every}}, steps={"step": [steps]}, diverged=diverged)
-    sentences = describe_few_rounds([SimpleNamespace(label="Local", runs=[run])], ["Local"] * reaches)
+    synchronous = SimpleNamespace(label="AdamW", runs=[SimpleNamespace(scenario={})])
+    sentences = describe_few_rounds([synchronous, SimpleNamespace(label="Local", runs=[run])], ["Local"] * reaches)
     assert [words in one and "Local (99 rounds)" in one for one in sentences] == [True] * bool(words)
 
 

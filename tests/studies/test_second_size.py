@@ -252,3 +252,12 @@ def test_the_page_switches_between_the_sizes(folder, comparison, page, tmp_path,
     assert re.search("at a latency of 40 ms", page.inner_text("#conclusion"))
     page.get_by_role("slider", name="Target loss").fill("0")
     assert all(map(math.isinf, read_times().values()))
+
+
+def test_a_built_in_network_needs_no_note_on_its_layout(comparison):
+    assert not [note for note in find_second_size(comparison).notes if "outermost axis" in note]
+
+
+def test_a_report_without_a_second_size_does_not_miss_the_figure(comparison, monkeypatch):
+    monkeypatch.setattr("simdist.results.figures.two_sizes.find_second_size", lambda comparison: None)
+    assert not draw_two_sizes(comparison).applicable

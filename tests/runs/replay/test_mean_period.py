@@ -1,8 +1,12 @@
 """The mean step of a cycle with stragglers or varying links, against closed forms."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
+from scipy import stats
 
+from simdist.runs.replay import mean_period
 from simdist.runs.replay.core import open_recording, replay
 from simdist.runs.replay.recording import WORK_BUDGET, Sample
 from tests.planner.drawn_directions import write_trace
@@ -84,3 +88,18 @@ def test_all_cycles_meet_the_same_rates():
     events = time_cycle(build_log([[step, step]]), conditions, sample=Sample(4, 1))
     assert abs(one.step_seconds - 1) > 0.01
     assert [three.step_seconds, events.step_seconds] == pytest.approx(2 * [one.step_seconds], rel=1e-4)
+
+
+def test_a_whole_straggler_trace_adds_no_uncertainty(tmp_path):
+    (tmp_path / "slow.csv").write_text("step,worker,slowness\n7,0,3\n")
+    found = time_stragglers({"name": "trace", "path": str(tmp_path / "slow.csv")})
+    assert (found.step_seconds, found.step_error) == (pytest.approx(1 + 2 / 7), pytest.approx(0, abs=1e-6))
+
+
+def test_the_sampling_error_of_delays_is_half_of_students_interval():
+    delays = [0.1, 0.4, 0.2, 0.9]
+    draws = [mean_period._Draw(None, np.ones((1, 1)), np.full((1, 1), x), np.ones(2), False, 0, 0) for x in delays]
+    sampler = SimpleNamespace(_state=SimpleNamespace(seconds=1.0), _survey=None, _varies=False)
+    times, noise, bias = mean_period._Sampler._combine(sampler, draws, 1)
+    low, high = stats.ttest_1samp(delays, 0).confidence_interval()
+    assert (times.sum(), noise, bias) == pytest.approx((1.4, (high - low) / 2, 0), rel=1e-3)
