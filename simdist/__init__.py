@@ -10,7 +10,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from simdist.compat.imports import install_import_hook
 from simdist.machine.import_times import watch_imports
 from simdist.machine.supported_systems import require_supported_system
 
@@ -96,5 +95,4 @@ def __dir__() -> list[str]:
 
 
 require_supported_system()
-install_import_hook()
 watch_imports()

@@ -140,7 +140,7 @@ class ComponentKind:
             raise make_validation_error(self.title, self.key, name, describe_error(error)) from error
         fields = {key: item for key, item in fields.items() if item is not None or key not in selected.former}
         for key in fields:
-            if key not in selected.model_fields and key not in selected.deprecated_keys:
+            if key not in selected.model_fields:
                 raise make_validation_error(self.title, str(key), fields[key], describe_unknown_key(str(key), selected))
         if selected.model_fields[self.key].is_required():
             fields[self.key] = name if isinstance(name, str) else name.__name__

@@ -57,8 +57,6 @@ class Settings(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
     former: ClassVar[Mapping[str, str]] = {}
-    #: Maps each deprecated key to its current name; applied by :class:`simdist.compat.keys.KeyAliases`.
-    deprecated_keys: ClassVar[Mapping[str, str]] = {}
     #: Keys that are left out of saved files while they have their default values.
     saved_if_changed: ClassVar[frozenset[str]] = frozenset()
     #: Whether a custom method accepts leading dimensions that index workers. If not, the ``stacked`` engine calls it

@@ -9,13 +9,12 @@ from typing import ClassVar, Literal
 from pydantic import model_validator
 
 from simdist.compat.exact_chunks import MAX_EXACT_WORKERS
-from simdist.compat.keys import LinkAliases
 from simdist.network.array_types import Floats
 from simdist.network.bandwidth_variation import CombinedVariation, Jitter, Outage, OutageVariation, Variation
 from simdist.network.flow_simulator import WindowLimit
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.replay import build_trace_variation
-from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
+from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.units import Bytes, Rate, Seconds
 
 #: Default window in bytes: half of Linux's maximum receive buffer (tcp_rmem: 6 MiB). The other half is reserved for
@@ -27,7 +26,7 @@ LONG_ROUND_TRIP_SECONDS = 1e-3
 _DEFAULT_MTU = 1500
 
 
-class LinkSettings(LinkAliases):
+class LinkSettings(Settings):
     """Settings that apply to all links of a network (keys of ``network.*``).
 
     Attributes:

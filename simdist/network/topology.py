@@ -10,7 +10,6 @@ from typing import Annotated, ClassVar, Literal
 import networkx as nx
 from pydantic import AfterValidator, model_validator
 
-from simdist.compat.keys import translate_collectives
 from simdist.errors import InputError, warn_caller
 from simdist.network.link_settings import LinkSettings
 from simdist.network.network import Network
@@ -57,7 +56,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
     latency: Seconds = 50e-6
     routing: RoutingPolicy = "shortest"
     ecmp_seed: NonNegativeInt = 0
-    collectives: Annotated[str, AfterValidator(to_absolute_import_path), AfterValidator(translate_collectives)] = "ring"
+    collectives: Annotated[str, AfterValidator(to_absolute_import_path)] = "ring"
     mode: Literal["simulated", "paced"] = "simulated"
 
     @model_validator(mode="after")

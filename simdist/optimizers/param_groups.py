@@ -41,7 +41,6 @@ WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
 _MAPPED_STACK_BYTES = 32 * 2**20
 
 
-# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Assignment:
     """A group of same-shape parameters and the optimizer (``rule``) that updates them.

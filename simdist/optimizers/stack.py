@@ -13,7 +13,6 @@ from torch import Tensor
 from simdist.program import MeshShape, Worker
 
 
-# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Stack:
     """A description of same-shaped parameters that an optimizer updates together, stacked into one tensor.

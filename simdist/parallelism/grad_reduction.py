@@ -75,7 +75,6 @@ class Compressions:
         return self.replicas is not None and self.replicas.whole
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 @dataclass(frozen=True)
 class Reduction:
     """Averages the workers' gradients as in HSDP, over shards and then over replicas, optionally with compression.

@@ -99,7 +99,6 @@ class BatchCosts:
         return sum(unit.forward_flops * forward + unit.backward_flops * backward for unit, forward, backward in factors)
 
 
-# For earlier releases, compat/legacy_mixins.py wraps the constructor and adds an alias.
 @dataclass(frozen=True)
 class Job:
     """Everything that workers need to train: model and data (``task``), optimizer (``rule``), mesh and options.

@@ -45,7 +45,6 @@ GradientSync: TypeAlias = Literal["by_unit", "once"]
 Sharding: TypeAlias = Literal["optimizer", "gradients", "full"]
 
 
-# For earlier releases, compat/legacy_mixins.py adds members and wraps ``shard``.
 class Layout:
     """The sharding of a model's parameters, grouped into FSDP units for communication and by shape for the optimizers.
 

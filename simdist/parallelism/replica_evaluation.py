@@ -157,8 +157,6 @@ class ReplicaEvaluation:
         """Return this rank's parameter shards for validation, by name: the EMA or SWA average if one is kept."""
         return self.local(state, state.averages or self.evaluated(worker, state))
 
-    judged = get_eval_shards  # an alias for compatibility with earlier releases
-
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
         """Return this rank's parameter shards as they would be after a schedule-free optimizer's ``eval()`` call.
 

@@ -29,7 +29,6 @@ from simdist.program.worker import Gradients
 from simdist.settings import is_built_in
 
 
-# For earlier releases, compat/legacy_mixins.py adds an alias.
 class ReplicaPasses(ReplicaEvaluation):
     """Base class of ``Replica`` with the methods that turn a rank's parameter shards into reduced gradient shards."""
 

@@ -136,7 +136,6 @@ class Piece:
         return torch.where(real.reshape(*real.shape, *(1 for _ in self.shape[1:])), x, 0)
 
 
-# compat/legacy_mixins.py wraps the constructor to support code written for earlier releases.
 @dataclass(frozen=True)
 class UnitLayout:
     """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from simdist.compat.programs import adapt_program
 from simdist.engines.checkpoint_state import META, SavedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.determinism import initialize_device, require_determinism
@@ -453,9 +452,9 @@ def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> l
 def build_program(scenario: Scenario, job: Job) -> Program:
     """Return the training loop that each worker runs, as defined by the scenario's schedule (such as DiLoCo)."""
     if job.stages or job.task.tensor_split:
-        program: Program = StagedProgram(job, lambda stage: adapt_program(scenario.schedule.build_program(stage)))
+        program: Program = StagedProgram(job, scenario.schedule.build_program)
     else:
-        program = adapt_program(scenario.schedule.build_program(job))
+        program = scenario.schedule.build_program(job)
     needs_norms = job.swa is not None and job.task.buffers() and not program.recomputes_norms
     program = NormRecomputingProgram(program, job) if needs_norms else program
     program = ShardedModelProgram(program, job.layout()) if job.evaluates_shards else program

@@ -15,7 +15,6 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from simdist.compat.parameter_names import add_stored_names
 from simdist.errors import InputError, RunError
 from simdist.program.mapped_tensors import is_mapped
 from simdist.results.io.atomic import atomic_file_set
@@ -68,7 +67,7 @@ class FinalModel(ABC):
 
     def load_state_dict(self) -> dict[str, Any]:
         """Return the state dict, in which those other names can also be looked up."""
-        return add_stored_names(*self.read_state())
+        return self.read_state()[0]
 
 
 class LocalFinalModel(FinalModel):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from fnmatch import fnmatchcase
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,6 @@ from torch import Tensor
 
 from simdist.communication.event_log import EventLog
 from simdist.compat.checkpoint_states import upgrade_states
-from simdist.compat.parameter_names import AliasedStateDict, add_stored_names
 from simdist.compat.transformers_runs import find_model_overrides
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at
 from simdist.errors import InputError
@@ -46,22 +43,7 @@ def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Cal
     """
     if not (state := load_saved_model(folder) or _load_adapted_model(folder, get_scenario)):
         return load_final_parameters(folder, get_scenario())
-    patterns = settings["workload"].get("split")
-    if not isinstance(patterns, Mapping) or not patterns:
-        return state
-
-    @cache
-    @preserve_user_state()
-    def split_weights() -> dict[str, Tensor]:
-        task = build_task(_select_inline(get_scenario(), "cpu"))
-        return task.split_weights(state) if isinstance(task, ModuleTask) else {}
-
-    def find_matrix(name: str) -> Tensor | None:
-        weight, _, index = name.rpartition(".")
-        is_split = index.isdecimal() and weight in state and any(fnmatchcase(weight, one) for one in patterns)
-        return split_weights().get(name) if is_split else None
-
-    return AliasedStateDict(state, find_matrix)
+    return state
 
 
 def _select_inline(scenario: Scenario, device: str) -> Scenario:
@@ -123,4 +105,4 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
             stored = engine.parameters()
     if stored is None:
         raise InputError(f"got {str(folder)!r}, whose workers return no parameters(); expected one that returns them")
-    return add_stored_names(to_state_dict(job.task, stored), stored)
+    return to_state_dict(job.task, stored)

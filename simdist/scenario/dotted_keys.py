@@ -6,7 +6,6 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from simdist.compat.keys import DOTTED_KEYS
 from simdist.errors import InputError
 from simdist.network.topology import Topology
 
@@ -38,12 +37,12 @@ _SECTION_OF = {f"{section}.{choice}": section for section, (choice, _) in SECTIO
 
 
 def canonicalize_key(key: str, value: Any) -> str:
-    """Return the canonical form of a key, expanding ``optimizer=muon`` to ``optimizer.name`` and resolving aliases."""
+    """Return the canonical form of a key, expanding ``optimizer=muon`` to ``optimizer.name``."""
     if key == "losses" and isinstance(value, str | os.PathLike):
         return "losses.file"
     if key in SECTION_SELECTORS and isinstance(value, str):
         return f"{key}.{SECTION_SELECTORS[key][0]}"
-    return DOTTED_KEYS.get(key, key)
+    return key
 
 
 def merge_overrides(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
 
-from simdist.compat.keys import DOTTED_KEYS, rename_keys
 from simdist.errors import InputError, SimdistError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.files.yaml_io import parse_yaml
@@ -102,7 +101,6 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     """
     if not changes:
         return scenario
-    changes = rename_keys(changes, DOTTED_KEYS)
     indexed = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
     # Apply list indices last: the list may be a default of a class that another key selects.
     if 0 < len(indexed) < len(changes):

@@ -106,8 +106,8 @@ class CompressionSettings(Settings):
             value.check(str(info.field_name))
         return value
 
-    def check_mesh(self, mesh: MeshSettings, schedule: str = "", compresses: bool = True) -> None:
-        """Raise ValueError if a method does not suit the size of its axis. The other arguments are deprecated."""
+    def check_mesh(self, mesh: MeshSettings) -> None:
+        """Raise ValueError if a method does not suit the size of its axis."""
         for axis, method in (("replicas", self.replicas), ("shards", self.shards)):
             if method is not None and (members := mesh.shape.size(axis)) > 1:
                 run_section_check(f"compression.{axis}", method.check_members, members)

@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
-from simdist.compat.legacy_mixins import translate_lockstep
 from simdist.errors import InputError
 from simdist.program.step_pattern import StepPattern
 from simdist.registry import Registry
@@ -55,8 +54,6 @@ class Schedule(Settings, ABC):
     straggles_by_step: ClassVar[bool] = False
     #: False if the program keeps state outside its state value. It then gets no checkpoints and restarts from step 1.
     resumable: ClassVar[bool] = True
-    #: Deprecated: sets the three flags above at once.
-    lockstep: ClassVar[bool] = True
 
     #: Whether gradients are averaged over mesh axes, so that gradient compression can be applied.
     compresses: ClassVar[bool] = False
@@ -102,7 +99,6 @@ class Schedule(Settings, ABC):
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
         super().__pydantic_init_subclass__(**kwargs)
-        translate_lockstep(cls)
         if rejected := frozenset(cls.trains).intersection(vars(cls).get("conflicts", ())):
             cls.trains = cls.trains - rejected
         # ``former`` explains a key that the class lacks, and accepts it as null.

@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from simdist.compat.legacy_activation_memory import derive_footprints
-from simdist.compat.legacy_mixins import LegacyTask
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, PassOperators, RecomputeFractions
 from simdist.errors import InputError
 from simdist.program.forward_segment import CostScales, ForwardSegment
@@ -79,7 +77,6 @@ class ParamSpec:
         return self.trained and self.reached
 
 
-# compat/legacy_mixins.py adds members and wraps the constructor to support code written for earlier releases.
 @dataclass(frozen=True)
 class Unit:
     """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.
@@ -137,7 +134,7 @@ class Footprint(NamedTuple):
     gradients: float
 
 
-class Task(LegacyTask, ABC):
+class Task(ABC):
     """A model and its loaded data in functional form: initial parameters, batches and ``loss(params, batch)``.
 
     Attributes:
@@ -353,8 +350,7 @@ class Task(LegacyTask, ABC):
 
         ``dtype`` is the compute dtype, and ``checkpointing`` the activation checkpointing mode of non-root FSDP units.
         """
-        sizes = derive_footprints(self.units, dtype.itemsize, checkpointing != "none")
-        return None if sizes is None else [Footprint(*fields) for fields in sizes]
+        return None
 
     def estimate_activation_bytes(self, dtype: torch.dtype) -> float:
         """Return the peak bytes of the activations with which this task trains one micro-batch in ``dtype``."""
@@ -389,7 +385,7 @@ class Task(LegacyTask, ABC):
         """
         return values
 
-    def save_config(self, folder: Path) -> None:
+    def save_config(self, folder: Path) -> None:  # noqa: B027 (most tasks have no such files)
         """Write to ``folder`` the files needed to load the model besides its state dict, such as a tokenizer."""
 
 

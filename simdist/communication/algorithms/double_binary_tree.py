@@ -21,13 +21,12 @@ from simdist.communication.algorithms.trees import (
     compute_depths,
     connect_chains,
 )
-from simdist.compat.keys import TreeAliases
 from simdist.settings import PositiveInt
 from simdist.units import Bytes
 
 
 @collectives.register("double_binary_tree")
-class DoubleBinaryTree(Plan, TreeAliases):
+class DoubleBinaryTree(Plan):
     """Two pipelined binary trees that all-reduce with about as many bytes as a ring and O(log n) latency.
 
     The leaves of one tree are the inner nodes of the other. Each half of the payload S is reduced up its tree and

@@ -31,7 +31,6 @@ from simdist.communication.algorithms.patterns import tree_depth
 from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.ring import MultiChannelRing, Ring
 from simdist.communication.algorithms.transfers import BoolArray
-from simdist.compat.keys import NcclAliases
 from simdist.program.transfer_labels import OWNER_OPS
 from simdist.units import Bytes
 
@@ -41,7 +40,7 @@ PROTOCOLS = {"simple": (SIMPLE,), "ll128": (LL128,), "ll": (LL,)}
 
 
 @collectives.register("nccl")
-class Nccl(Collectives, OwnerCalls, NcclAliases):
+class Nccl(Collectives, OwnerCalls):
     """NCCL's algorithm selection and timing, based on NCCL's own latency and bandwidth model.
 
     ============== ======================================================================================

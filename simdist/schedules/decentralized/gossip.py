@@ -68,7 +68,6 @@ class MixingSchedule(Periodic, GraphSettings, PeerSchedule):
         return {"spectral_gap": self.build_graphs(mesh.replicas, seed).compute_spectral_gap()}
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 class MixingProgram(ReplicaProgram):
     """Base class for the programs of a :class:`MixingSchedule`."""
 

@@ -67,7 +67,6 @@ def drop_trained(part: OuterLoopState) -> OuterLoopState:
     return part._replace(trained=nothing)
 
 
-# For earlier releases, compat/legacy_mixins.py wraps ``parameters``.
 class OuterLoopProgram(LocalProgram):
     """Local training steps, with an outer step from whose result all replicas continue."""
 

@@ -159,7 +159,6 @@ class StepGraph:
         return tuple(map(tuple, dependents))
 
 
-# compat/legacy_mixins.py adds members to support code written for earlier releases.
 class GraphBuilder:
     """Builder that converts the operations of a training step to a graph of tasks on CUDA-like streams."""
 

@@ -16,7 +16,6 @@ from simdist.timing.overlap.policy import Overlap
 COMPRESSION_STREAM = "compression"
 
 
-# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass
 class RecordedPass:
     """One FSDP unit's forward or backward pass, as indices of the step's waves (sets of operations issued together).
@@ -49,7 +48,6 @@ class BarrierWave:
 StepSection: TypeAlias = "list[RecordedPass] | BarrierWave"
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 class PassOverlap(Overlap):
     """Base class for policies that overlap communication only with forward and backward passes.
 

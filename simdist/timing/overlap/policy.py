@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple
 
 from simdist.communication.descriptors import StepOps
-from simdist.compat.legacy_mixins import LegacyOverlap
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.timing.graph.tasks import StepGraph
@@ -26,7 +25,7 @@ class Background(NamedTuple):
     by_axis: bool = False
 
 
-class Overlap(Settings, LegacyOverlap, ABC):
+class Overlap(Settings, ABC):
     """Base class for policies that decide which communication overlaps with computation in a step.
 
     The policy affects neither training results nor byte counts, so it can be changed when a stored run's time is

@@ -34,7 +34,6 @@ _PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _MAX_LENGTH = 10_000
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 class StateSnapshot:
     """Snapshot of all state reachable from the given root objects.
 

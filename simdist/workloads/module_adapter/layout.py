@@ -30,7 +30,6 @@ def stored_shape(shape: tuple[int, ...], *, stacked: bool = False) -> tuple[int,
     return (shape[0], prod(shape[1:]))
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 class ParamLayout:
     """Mapping between a module's parameters and the tensors that simdist stores for them.
 

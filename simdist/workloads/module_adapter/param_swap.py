@@ -28,7 +28,6 @@ MIN_SHARED_ELEMENTS = 2**18
 _INT_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 class ModuleStateLoader:
     """Accessor that loads parameter and buffer values into a module and reads back gradients and changes.
 

@@ -49,7 +49,6 @@ class ProbedTask(Protocol):
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor: ...
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
 @dataclass(frozen=True)
 class ProbeResult:
     """Findings of the trial passes that inspect a user's module before training.
