@@ -21,7 +21,7 @@ DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 # `make test-lowest` has its own environment. LOWEST_TESTS selects its tests; the ignored files name operators and
 # optimizers that the oldest versions lack.
 LOWEST := build/lowest
-LOWEST_TESTS ?= tests/api tests/commands tests/files tests/results tests/scenario tests/tracking tests/workloads \
+LOWEST_TESTS ?= tests/api tests/commands tests/files tests/loss_logs tests/storage tests/reports tests/scenario tests/tracking tests/workloads \
 	tests/ray/test_engine.py --ignore-glob='*/test_flops_*.py' --ignore=tests/scenario/test_torch_optimizer_scenarios.py
 
 # So does `make test-latest`. After the quick suite, it runs the slow tests of what depends most on torch and Ray.

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from matplotlib.ticker import PercentFormatter
 
 import simdist
-from simdist.results.figures.style import add_line_legend, line_styles, new_figure, with_style
+from simdist.reports.figures.style import add_line_legend, line_styles, new_figure, with_style
 from simdist.runs.builders import build_task
 
 ROOT = Path(__file__).parents[1]

@@ -13,13 +13,13 @@ import sys
 import textwrap
 from pathlib import Path
 
-from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.time_to_target import write_time_to_target
-from simdist.results.figures.comparison import draw_all, save_figure
-from simdist.results.formats.markdown import escape_markdown
-from simdist.results.reporting.headline import format_headline_table, state_conclusion
-from simdist.results.reporting.html_report import build_report_data, build_tables
-from simdist.results.summary_tables.base import Cell, Table
+from simdist.files.formats.markdown import escape_markdown
+from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.time_to_target import write_time_to_target
+from simdist.reports.figures.comparison import draw_all, save_figure
+from simdist.reports.page.headline import format_headline_table, state_conclusion
+from simdist.reports.page.html_report import build_report_data, build_tables
+from simdist.reports.summary_tables.base import Cell, Table
 from simdist.studies.comparison import build_comparison
 
 

@@ -26,7 +26,9 @@ from pathlib import Path
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from simdist.results.figures.style import (
+from simdist.files.formats.csv_writer import write_csv
+from simdist.files.formats.markdown import format_markdown_table
+from simdist.reports.figures.style import (
     add_line_legend,
     line_styles,
     new_figure,
@@ -35,9 +37,7 @@ from simdist.results.figures.style import (
     set_log_ticks,
     with_style,
 )
-from simdist.results.formats.csv_writer import write_csv
-from simdist.results.formats.markdown import format_markdown_table
-from simdist.results.io.run_reader import find_runs
+from simdist.storage.run_reader import find_runs
 
 HERE = Path(__file__).resolve().parent
 #: Background that keeps labels readable where lines cross them.

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from simdist.errors import ProgramError, SimdistError
 from simdist.files.sibling_imports import USER_MODULE_PREFIX
 from simdist.settings import Settings
-from simdist.validation_messages import iter_subclasses
+from simdist.settings.validation_messages import iter_subclasses
 
 #: Starts the line of a message that gives the location.
 LOCATION_PREFIX = "\n  at "

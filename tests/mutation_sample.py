@@ -34,7 +34,7 @@ import pytest
 from tests.sampling import DEFERRED, DEFERRED_FILE
 
 ROOT = Path(__file__).parents[1]
-AREAS = ("optimizers", "communication", "timing", "results", "planner", "launcher")
+AREAS = ("optimizers", "communication", "timing", "storage", "reports", "planner", "launcher")
 TIMEOUT_SECONDS = 600
 #: The number of test files that run first, because collecting all files can take longer than catching the mutant.
 NEAREST_FILES = 4

@@ -22,7 +22,18 @@ RECORDS = ROOT / "build" / "selection"
 SHARE = 0.19
 #: Tests of the core that take less than this many seconds stay, because they check more than that a line runs.
 CHEAP_SECONDS = 0.4
-CORE = ("optimizers", "linalg", "parallelism", "communication", "timing", "engines", "program", "codecs", "results")
+CORE = (
+    "optimizers",
+    "linalg",
+    "parallelism",
+    "communication",
+    "timing",
+    "engines",
+    "program",
+    "codecs",
+    "storage",
+    "reports",
+)
 #: A line of the core is worth this many other lines.
 CORE_WEIGHT = 4
 #: These stay, although coverage cannot show their worth. They check the core's invariants on lines that other tests
@@ -33,7 +44,7 @@ REQUIRED = (
     "tests/timing/test_metamorphic.py",
     "tests/schedules/pipeline/test_synchronous.py::test_training_equals_that_of_the_unstaged_model",
     "tests/planner/test_expert_parallel.py::test_workers_keep_their_state_and_flops_but_only_their_own_experts",
-    "tests/runs/retime/test_unsent_averages.py::test_the_exchange_is_the_runs_own_synchronization_or_an_all_reduce",
+    "tests/reports/simulation/test_unsent_averages.py::test_the_exchange_is_the_runs_own_synchronization_or_an_all_reduce",
     "tests/parallelism/test_streaming.py::test_an_offloaded_module_can_still_train_whole",
     "tests/parallelism/test_streaming.py::test_each_worker_keeps_its_thread",
     "tests/parallelism/test_streaming.py::test_layers_that_forward_freezes_and_thaws_train_as_in_a_plain_loop",
@@ -44,7 +55,7 @@ REQUIRED = (
     "tests/program/test_mapped_tensors.py",
     "tests/timing/test_drawn_shortcuts.py::test_shortcuts_and_results_of_other_bandwidths_change_no_time",
     "tests/timing/test_drawn_shortcuts.py::test_results_of_other_latencies_change_no_time",
-    "tests/results/reporting/test_drawn_reports.py::test_a_report_agrees_with_retimings",
+    "tests/reports/page/test_drawn_reports.py::test_a_report_agrees_with_retimings",
     "tests/compat/test_padded_checkpoints.py::test_a_run_that_starts_again_without_a_checkpoint_sends_no_padding",
     "tests/measurement/test_prediction_inputs.py::test_links_are_timed_within_a_host_and_between_hosts",
     "tests/measurement/test_real_jobs.py::test_a_failure_keeps_the_earlier_results",
@@ -52,7 +63,7 @@ REQUIRED = (
     "tests/planner/test_scaled_study.py::test_a_method_without_a_fixed_rank_has_one_variant",
     "tests/planner/test_scaled_study.py::test_every_learning_rate_of_a_study_is_of_a_size_that_trains",
     "tests/planner/test_scaled_study.py::test_few_rounds_are_stated",
-    "tests/results/compare/test_real_size.py::test_the_figure_of_many_methods_keeps_the_baseline_and_each_winner",
+    "tests/reports/compare/test_real_size.py::test_the_figure_of_many_methods_keeps_the_baseline_and_each_winner",
     "tests/runs/replay/test_mean_period.py::test_a_whole_straggler_trace_adds_no_uncertainty",
     "tests/runs/replay/test_mean_period.py::test_the_sampling_error_of_delays_is_half_of_students_interval",
     "tests/runs/test_pinned_commits.py::test_a_driver_that_builds_is_the_reference_for_every_node",

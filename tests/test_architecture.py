@@ -30,13 +30,9 @@ SCRIPTS = sorted(
 COMMON_MODULES = {
     "url_redaction",
     "errors",
-    "units",
     "settings",
-    "registry",
-    "named_config",
     "compute_types",
     "user_frames",
-    "validation_messages",
 }
 
 #: Outside the layers: it may import any package, but never in a cycle.
@@ -47,10 +43,10 @@ COMPAT_BOUNDARIES = {
     "imports": "__init__",
     "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
     "communication/algorithms/nccl communication/algorithms/double_binary_tree timing/compute/settings",
-    "folders": "results/io/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
-    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty results/compare/unsent_averages "
+    "folders": "storage/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
+    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty reports/compare/unsent_averages "
     "runs/sweep/naming runs/user_code",
-    "checkpoints": "results/io/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
+    "checkpoints": "storage/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
     "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
 }
 
@@ -59,6 +55,7 @@ PACKAGES = {
     # System access and file readers
     "machine": "",
     "files": "machine",
+    "loss_logs": "files machine",
     # Algorithms
     "program": "",
     "linalg": "",
@@ -78,32 +75,33 @@ PACKAGES = {
     "engines": "program codecs exchange communication timing files machine",
     "ray": "program engines files machine",
     # Output
-    "results": "program communication network timing files machine",
-    "tracking": "results files machine",
+    "storage": "program communication network timing files machine",
+    "tracking": "storage files machine",
     # Settings
     "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
-    "engines results files machine",
+    "engines storage files machine",
     # Settings from measurements
-    "calibration": "communication network timing scenario results files",
+    "calibration": "communication network timing scenario storage files",
     # Runs
-    "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario results "
+    "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario storage "
     "tracking files machine",
+    "reports": "program communication network timing scenario storage runs files machine",
     # Leaves, which a plain run does not load
-    "planner": "program codecs parallelism workloads schedules communication network timing engines scenario results "
-    "runs files machine",
-    "launcher": "program codecs workloads communication network timing engines ray scenario results runs tracking "
-    "files machine",
-    "optim": "program codecs aggregation optimizers workloads parallelism schedules timing engines results scenario "
+    "planner": "program codecs parallelism workloads schedules communication network timing engines scenario storage "
+    "runs reports loss_logs files machine",
+    "launcher": "program codecs workloads communication network timing engines ray scenario storage runs "
+    "reports tracking loss_logs files machine",
+    "optim": "program codecs aggregation optimizers workloads parallelism schedules timing engines storage scenario "
     "planner files machine",
-    "measurement": "program codecs workloads parallelism schedules communication timing engines scenario results optim "
+    "measurement": "program codecs workloads parallelism schedules communication timing engines scenario storage optim "
     "calibration runs planner files machine",
     # Interfaces
-    "studies": "ray scenario results runs planner launcher files machine",
-    "api": "calibration scenario results tracking runs planner launcher studies files machine",
-    "testing": "program codecs aggregation optimizers parallelism schedules communication engines scenario results "
+    "studies": "ray scenario storage runs reports planner launcher files machine",
+    "api": "calibration scenario storage tracking runs reports planner launcher studies files machine",
+    "testing": "program codecs aggregation optimizers parallelism schedules communication engines scenario storage "
     "runs planner api optim measurement timing machine",
-    "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs planner "
-    "launcher studies calibration measurement testing files machine",
+    "commands": "codecs workloads schedules communication network timing ray scenario storage tracking runs "
+    "reports planner launcher studies calibration measurement testing files machine",
 }
 
 #: The only files that may import each library.
@@ -112,20 +110,25 @@ LIBRARY_USERS: dict[str, tuple[str, ...]] = {
     "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
     "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
     "matplotlib": (
-        "simdist/results/figures/*.py",
+        "simdist/reports/figures/*.py",
         "simdist/commands/plan_figure.py",
         "analysis/*.py",
         "scenarios/one_file.py",
         "scenarios/published_at_scale.py",
     ),
-    "pyarrow": ("simdist/results/*.py", "simdist/files/record_readers.py", "simdist/files/loss_readers.py"),
-    "pandas": ("simdist/results/*.py", "simdist/api/dataframes.py"),
+    "pyarrow": (
+        "simdist/storage/*.py",
+        "simdist/reports/*.py",
+        "simdist/files/record_readers.py",
+        "simdist/loss_logs/readers.py",
+    ),
+    "pandas": ("simdist/storage/*.py", "simdist/reports/*.py", "simdist/api/dataframes.py"),
     "fsspec": ("simdist/files/remote.py",),
-    "tensorboard": ("simdist/tracking/tensorboard.py", "simdist/files/tensorboard_reader.py"),
+    "tensorboard": ("simdist/tracking/tensorboard.py", "simdist/loss_logs/tensorboard_reader.py"),
     "wandb": ("simdist/tracking/wandb.py",),
     "mlflow": ("simdist/tracking/mlflow.py",),
     "trackio": ("simdist/tracking/trackio.py",),
-    "jinja2": ("simdist/results/reporting/template_loader.py",),
+    "jinja2": ("simdist/reports/page/template_loader.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
     "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
     "transformers": (
@@ -176,7 +179,7 @@ LIBRARY_MEMBERS = [
 CYCLE_EXCEPTIONS = ("simdist",)
 
 #: Packages that must not load torch, even indirectly.
-NO_TORCH = ("communication", "network", "timing", "results", "tracking", "machine", "files")
+NO_TORCH = ("communication", "network", "timing", "storage", "reports", "loss_logs", "tracking", "machine", "files")
 
 #: The files that determine bytes and simulated times.
 TIMING_FILES = (
@@ -184,7 +187,7 @@ TIMING_FILES = (
     "simdist/communication/*.py",
     "simdist/timing/*.py",
     "simdist/engines/*.py",
-    "simdist/units.py",
+    "simdist/settings/units.py",
 )
 #: Functions of ``math`` and NumPy whose rounding depends on the processor or the C library.
 UNPORTABLE_FUNCTIONS = re.compile(
@@ -202,7 +205,7 @@ WALL_TIME = (
     "simdist/runs/builders.py",
     "simdist/runs/session.py",
     "simdist/runs/checkpointing.py",
-    "simdist/results/io/output_folder.py",
+    "simdist/storage/output_folder.py",
     "simdist/runs/event/record.py",
     "simdist/launcher/driver/record.py",
     "simdist/launcher/driver/folder.py",
@@ -231,7 +234,6 @@ MAY_SUSPEND = (
     "simdist/program/repeated_calls.py",
     "simdist/program/mesh.py",
     "simdist/program/worker.py",
-    "simdist/compat/programs.py",
 )
 
 #: The files that seed or check the global generators, which third-party optimizers and users' code draw from.
@@ -270,7 +272,7 @@ def imports_of(file: str) -> tuple[Import, ...]:
             yield from (Import(alias.name, node.lineno, typing_only, late) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             module = "." * node.level + (node.module or "")
-            # `from simdist.runs import running` names a module, `from simdist.units import Rate` does not
+            # `from simdist.runs import running` names a module, `from simdist.settings.units import Rate` does not
             names = {name if (name := f"{module}.{alias.name}") in MODULES else module for alias in node.names}
             yield from (Import(name, node.lineno, typing_only, late) for name in sorted(names))
         late = late or isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
@@ -350,7 +352,7 @@ def test_imports_follow_the_package_table() -> None:
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
             # The package `contrib` itself is only a table of names.
-            if package == COMPAT or within(module, {COMPAT}) or (package, module) == ("registry", "contrib"):
+            if package == COMPAT or within(module, {COMPAT}) or (package, module) == ("settings", "contrib"):
                 continue
             allowed = (
                 {"__version__", "files"} | COMMON_MODULES
@@ -387,7 +389,7 @@ def test_private_members_stay_in_their_package() -> None:
 
 def test_only_one_function_tells_built_in_classes_from_others() -> None:
     assert [file for file in FILES if '__module__.startswith("simdist' in (ROOT / file).read_text("utf-8")] == [
-        "simdist/settings.py"
+        "simdist/settings/__init__.py"
     ]
 
 
@@ -440,7 +442,7 @@ def test_plotting_scripts_import_only_results() -> None:
         for file in SCRIPTS
         if file.startswith("analysis/") and not matches(file, COMPARISON_SCRIPTS) and not is_scenario(file)
     ]
-    allowed = {"simdist.results", "simdist.studies.comparison"}
+    allowed = {"simdist.files.formats", "simdist.storage", "simdist.reports", "simdist.studies.comparison"}
     wrong = [
         f"{file}:{found.line}: {found.module}"
         for file in scripts

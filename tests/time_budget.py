@@ -31,7 +31,7 @@ COMPLETE = (
     "tests/engines/test_checkpoint_state.py",
     "tests/compat/test_checkpoints.py::test_resume_continues_from_saved_state",
     "tests/compat/test_folders.py::test_load_and_retime",
-    "tests/results/compare/test_conditions.py",
+    "tests/reports/compare/test_conditions.py",
     "tests/pages/",
 )
 

@@ -22,8 +22,8 @@ import pandas as pd
 import torch
 
 from simdist.api import results as api
-from simdist.results.compare.timings import key_without_bandwidth
-from simdist.results.io.run_reader import Run, find_runs
+from simdist.reports.compare.timings import key_without_bandwidth
+from simdist.storage.run_reader import Run, find_runs
 from simdist.studies.loading import load_study
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 
 from analysis.findings.recompute import HERE, LOW_RANK, read, step_seconds
-from simdist.results.compare.comparison import compare_runs
-from simdist.results.compare.one_site import OneSiteTimes
-from simdist.results.figures.comparison import FIGURE_BUILDERS
-from simdist.results.figures.style import DPI
-from simdist.results.io.run_reader import Retiming, Run, get_conditions
+from simdist.reports.compare.comparison import compare_runs
+from simdist.reports.compare.one_site import OneSiteTimes
+from simdist.reports.figures.comparison import FIGURE_BUILDERS
+from simdist.reports.figures.style import DPI
+from simdist.storage.run_reader import Retiming, Run, get_conditions
 
 IMAGES = HERE.parents[1] / "docs" / "images"
 #: the optimizers of scenarios/bandwidth_vs_convergence.py, here in 16 bits

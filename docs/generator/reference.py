@@ -16,11 +16,11 @@ from simdist.commands.catalogue import COMPONENT_CHAPTERS
 from simdist.commands.list_command import CATALOG_FILE, render_catalog
 from simdist.optimizers.base import Rule
 from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
-from simdist.registry import Registry, get_doc_summary
 from simdist.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
 from simdist.scenario.launch_settings import ScriptSettings
 from simdist.scenario.privacy import NOISE
 from simdist.scenario.schema_docs import SettingDoc, describe_settings
+from simdist.settings.registry import Registry, get_doc_summary
 
 from .reference_api import render_api
 from .reference_combinations import describe_combinations, render_combinations

@@ -14,9 +14,9 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from itertools import takewhile
 
-from simdist.registry import get_doc_summary
 from simdist.scenario.schema_docs import convert_markup
 from simdist.settings import is_built_in
+from simdist.settings.registry import get_doc_summary
 
 from .reference_api_names import INTERNAL_MEMBERS, list_documented_names
 from .reference_entries import add_links

@@ -14,7 +14,7 @@ from functools import cache
 
 from pydantic import BaseModel
 
-from simdist.results.formats.markdown import format_markdown_table
+from simdist.files.formats.markdown import format_markdown_table
 from simdist.scenario.schema_docs import SettingDoc, convert_markup, describe_settings
 
 LABELS = ("Paper", "Bytes", "Deviations", "Checked against")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
 from simdist.aggregation.compression import Compression
 from simdist.aggregation.context import ReductionContext
-from simdist.registry import export_lazily
+from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.aggregation.attacks import SignFlip as SignFlip

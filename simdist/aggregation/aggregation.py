@@ -18,11 +18,11 @@ from torch import Tensor
 from simdist.aggregation.context import ReductionContext
 from simdist.codecs.config import select_codecs
 from simdist.errors import InputError
-from simdist.named_config import ComponentKind
 from simdist.program.state_layout import StateLayout
 from simdist.program.step_pattern import StepPattern
-from simdist.registry import Registry
 from simdist.settings import Coerced, Settings
+from simdist.settings.named_config import ComponentKind
+from simdist.settings.registry import Registry
 
 Tensors: TypeAlias = Mapping[str, Tensor]
 ReductionContexts: TypeAlias = Mapping[str, ReductionContext]

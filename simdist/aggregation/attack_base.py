@@ -12,8 +12,8 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.program import Worker
 from simdist.program.mesh import MeshShape, parse_axis
-from simdist.registry import Registry
 from simdist.settings import PositiveInt, Settings
+from simdist.settings.registry import Registry
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,8 @@ from simdist.aggregation.compression import Compression, ReductionContext
 from simdist.codecs import Codec, codecs
 from simdist.errors import InputError, suggest
 from simdist.program.step_pattern import StepPattern
-from simdist.registry import parse_call
 from simdist.settings import Coerced
+from simdist.settings.registry import parse_call
 
 _ROLES = ("matrix", "embedding", "head", "vector")
 _ROLE_ALIASES = {"hidden": "matrix", "vectors": "vector"}

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.results.io.schemas import read_table
+from simdist.storage.schemas import read_table
 
 if TYPE_CHECKING:
     from pandas import DataFrame

@@ -10,9 +10,9 @@ from simdist.api.results import Run
 from simdist.launcher.driver.execution import launch_script
 from simdist.launcher.driver.layout import LaunchLayout
 from simdist.machine.terminal import print_notice
-from simdist.results.io.run_reader import read_run
 from simdist.runs.measured_step import parse_measured_step
 from simdist.runs.site_specs import Cluster, parse_cluster
+from simdist.storage.run_reader import read_run
 
 
 def launch(

@@ -11,13 +11,13 @@ from simdist.api.results import Run, Study, describe_request
 from simdist.api.training import normalize_grid
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
-from simdist.results.figures.print_width import parse_figure_width
-from simdist.results.io.run_reader import find_runs
-from simdist.results.reporting.html_report import choose_report_folder
-from simdist.runs.retime.report_runs import prepare_report_runs
+from simdist.reports.figures.print_width import parse_figure_width
+from simdist.reports.page.html_report import choose_report_folder
+from simdist.reports.simulation.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
+from simdist.storage.run_reader import find_runs
 
 
 def load(*places: str | Path) -> Run | Study:
@@ -94,7 +94,7 @@ def report(
     if (model is None and (tokens is not None or trust)) or (model is not None and retime):
         raise InputError(f"got model={model!r}; expected tokens and trust only with a model, and retime only without")
     if model is not None:
-        from simdist.results.reporting.real_size_report import choose_real_size_folder, write_real_size_report
+        from simdist.reports.page.real_size_report import choose_real_size_folder, write_real_size_report
         from simdist.studies.real_size import compare_folders_at_size
 
         layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))

@@ -17,14 +17,14 @@ from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.notes import list_baseline_notes, list_plan_notes
 from simdist.planner.setup_text import describe_exchange
-from simdist.results.compare.comparison import compare
-from simdist.results.io.taken_buckets import describe_buckets
-from simdist.results.unused_settings import parse_unused_key
+from simdist.reports.compare.comparison import compare
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
+from simdist.storage.taken_buckets import describe_buckets
+from simdist.storage.unused_settings import parse_unused_key
 from simdist.studies.real_size import weigh_ranking
 
 if TYPE_CHECKING:

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.results.compare.comparison import Comparison, compare_runs
-from simdist.results.compare.losses_in_time import parse_time_limit
-from simdist.results.io.run_reader import Run, align_runs
-from simdist.runs.retime.alignment import align_conditions
-from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.reports.compare.comparison import Comparison, compare_runs
+from simdist.reports.compare.losses_in_time import parse_time_limit
+from simdist.reports.simulation.alignment import align_conditions
+from simdist.reports.simulation.run_simulator import RunSimulator
+from simdist.storage.run_reader import Run, align_runs
 from simdist.studies.comparison import build_comparison
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-    from simdist.results.figures.report_figure import ReportFigure
+    from simdist.reports.figures.report_figure import ReportFigure
 
 
 class Plots:
@@ -101,9 +101,9 @@ class Plots:
 
     def pipeline_timeline(self) -> Axes:
         """Plot the passes, transfers and idle time of each stage, for the first run with ``mesh.stages`` above 1."""
-        from simdist.results.figures.footnote import add_footnote
-        from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
-        from simdist.results.figures.style import use_axes
+        from simdist.reports.figures.footnote import add_footnote
+        from simdist.reports.figures.pipeline_figures import draw_pipeline_timelines
+        from simdist.reports.figures.style import use_axes
 
         with use_axes(None):
             axes = _get_first_axes(next(draw_pipeline_timelines(self.comparison)))
@@ -171,9 +171,9 @@ class Plots:
 
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
         # matplotlib is slow to import
-        from simdist.results.figures.comparison import FIGURE_BUILDERS, write_footnote
-        from simdist.results.figures.footnote import add_footnote
-        from simdist.results.figures.style import use_axes
+        from simdist.reports.figures.comparison import FIGURE_BUILDERS, write_footnote
+        from simdist.reports.figures.footnote import add_footnote
+        from simdist.reports.figures.style import use_axes
 
         comparison = comparison or self.comparison
         with use_axes(ax):

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.results.reporting.html_report import choose_report_folder, write_report
-from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
+from simdist.reports.page.html_report import choose_report_folder, write_report
+from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
 from simdist.studies.comparison import build_comparison, note_partial_settings
 
 

@@ -15,25 +15,25 @@ from typing import TYPE_CHECKING, Any, overload
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.errors import InputError, suggest, warn_caller
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
-from simdist.named_config import to_plain_data
-from simdist.results.io.run_reader import Run as Record
-from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run, read_run
-from simdist.results.numerics import NumericsWarning
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
-from simdist.units import format_size, format_time, parse_rate, parse_time
+from simdist.settings.named_config import to_plain_data
+from simdist.settings.units import format_size, format_time, parse_rate, parse_time
+from simdist.storage.numerics import NumericsWarning
+from simdist.storage.run_reader import Run as Record
+from simdist.storage.run_reader import align_runs, find_runs, read_retimed_run, read_run
 
 if TYPE_CHECKING:
     from pandas import DataFrame
     from torch import Tensor
 
     from simdist.api.plots import Plots
-    from simdist.results.compare.comparison import Comparison
-    from simdist.results.compare.real_size import RealSizeComparison
+    from simdist.reports.compare.comparison import Comparison
+    from simdist.reports.compare.real_size import RealSizeComparison
 
 
 class _UnknownMethodError(InputError, KeyError):
@@ -155,7 +155,7 @@ class Run:
 
     @property
     def _display_fields(self) -> dict[str, str]:
-        from simdist.results.imported_losses import describe_files
+        from simdist.storage.imported_losses import describe_files
 
         summary = self.summary
         unit = "" if summary.get("loss_unit", "loss") == "loss" else summary["loss_unit"]
@@ -191,9 +191,9 @@ class Study(Sequence[Run]):
     """
 
     def __init__(self, runs: Sequence[Run]) -> None:
-        from simdist.results.compare.grouping import identify_runs, label_runs
-        from simdist.results.compare.labels import find_differing_settings
-        from simdist.results.compare.warnings import describe_revisions
+        from simdist.reports.compare.warnings import describe_revisions
+        from simdist.storage.grouping import identify_runs, label_runs
+        from simdist.storage.labels import find_differing_settings
 
         if not runs:
             raise InputError("got no runs; expected at least one")
@@ -248,7 +248,7 @@ class Study(Sequence[Run]):
 
         If there is only one method, each of its hyperparameter settings gets a row.
         """
-        from simdist.results.summary_tables.comparison import method_table
+        from simdist.reports.summary_tables.comparison import method_table
 
         return frame_from_rows(method_table(self.plot.comparison).records())
 

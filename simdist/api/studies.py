@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from simdist.api.dataframes import frame_from_rows
 from simdist.api.results import Run, Study
 from simdist.api.training import StrPath, api_call_context, choose_output_folder, normalize_grid, open_progress_board
-from simdist.results.io.run_reader import read_run
-from simdist.results.io.tuning_file import read_tunings
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.validation_errors import validate_settings
+from simdist.storage.run_reader import read_run
+from simdist.storage.tuning_file import read_tunings
 from simdist.studies.loading import apply_quick_overrides, find_study_folder, load_study
 from simdist.studies.overrides import override_study
 from simdist.studies.settings import StudySettings, TuningSettings

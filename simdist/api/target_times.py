@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 from simdist.api.dataframes import frame_from_rows
 from simdist.errors import InputError, warn_caller
 from simdist.files.import_trust import block_scenario_imports
-from simdist.results.compare.assumptions import split_request
-from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.fastest_ranges import FastestRange
-from simdist.results.compare.labels import list_labels, rate_label
-from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.results.compare.margins import Margin, export_margin
-from simdist.results.compare.missed_targets import list_misses
-from simdist.results.compare.rungs import split_rungs
-from simdist.results.compare.timings import list_bandwidths
-from simdist.results.compare.winners import list_winners
-from simdist.results.io.run_reader import Run, align_runs
-from simdist.results.summary_tables.ladder import export_by_rung
-from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
-from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.reports.compare.assumptions import split_request
+from simdist.reports.compare.comparison import OWN_NETWORK, Comparison
+from simdist.reports.compare.fastest_ranges import FastestRange
+from simdist.reports.compare.loss_metrics import time_to_loss
+from simdist.reports.compare.margins import Margin, export_margin
+from simdist.reports.compare.missed_targets import list_misses
+from simdist.reports.compare.rungs import split_rungs
+from simdist.reports.compare.timings import list_bandwidths
+from simdist.reports.compare.winners import list_winners
+from simdist.reports.simulation.alignment import compare_alike, list_retimed_folders
+from simdist.reports.simulation.run_simulator import RunSimulator
+from simdist.reports.summary_tables.ladder import export_by_rung
+from simdist.storage.labels import list_labels, rate_label
+from simdist.storage.run_reader import Run, align_runs
 
 if TYPE_CHECKING:
     from pandas import DataFrame

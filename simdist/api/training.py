@@ -15,13 +15,9 @@ from simdist.files.import_trust import block_bundled_imports
 from simdist.files.remote import is_url
 from simdist.machine.signals import handle_signals
 from simdist.machine.terminal import print_notice
-from simdist.registry import reject_during_import
-from simdist.results.io.output_folder import create_unique_folder
-from simdist.results.io.run_reader import read_run
-from simdist.results.io.schemas import read_yaml
-from simdist.results.progress import Progress
 from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
+from simdist.runs.progress import Progress
 from simdist.runs.reruns import keep_stored_padding, warn_of_rerun
 from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
 from simdist.runs.site_options import SiteOptions
@@ -34,6 +30,10 @@ from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, load_scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Settings
+from simdist.settings.registry import reject_during_import
+from simdist.storage.output_folder import create_unique_folder
+from simdist.storage.run_reader import read_run
+from simdist.storage.schemas import read_yaml
 
 #: The path of a folder or file.
 StrPath: TypeAlias = str | Path

@@ -18,7 +18,7 @@ from simdist.errors import InputError
 from simdist.files.iperf3_reader import Transfer, is_iperf3_output, parse_iperf3
 from simdist.files.size_limits import SizeLimit
 from simdist.files.text_reader import read_text
-from simdist.units import UNICODE_SPACES
+from simdist.settings.units import UNICODE_SPACES
 
 _LOG_LIMIT = SizeLimit(128 * 10**6, "remove NCCL's debug lines, or record a shorter test")
 _EXPECTED = "the output of iperf3, iperf 2, ping or nccl-tests"

@@ -20,8 +20,8 @@ from itertools import zip_longest
 
 from simdist.calibration.result import round_significant
 from simdist.files.iperf3_reader import Interval, Transfer, average_rate
-from simdist.results.compare.grouping import group_by
-from simdist.units import format_rate
+from simdist.settings.units import format_rate
+from simdist.storage.grouping import group_by
 
 #: Seconds by which two start times, which are rounded down, can misstate their distance.
 _CLOCK_ERROR = 0.99

@@ -19,8 +19,8 @@ from simdist.calibration.result import Calibration, Comparison, build_topology, 
 from simdist.errors import InputError
 from simdist.files.iperf3_reader import Transfer
 from simdist.network.network import Network
-from simdist.results.compare.grouping import group_by
-from simdist.units import format_rate, format_size, format_time
+from simdist.settings.units import format_rate, format_size, format_time
+from simdist.storage.grouping import group_by
 
 #: iperf3 sends UDP at 1 Mbit/s per stream, with binary or decimal prefix, unless -b is given.
 _DEFAULT_UDP_RATES = (0.99e6, 1.06e6)

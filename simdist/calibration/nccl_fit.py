@@ -16,7 +16,7 @@ from simdist.calibration.result import Calibration, Comparison, build_topology, 
 from simdist.communication.algorithms import Nccl, collectives_named
 from simdist.communication.algorithms.pipelining import Floats
 from simdist.errors import InputError
-from simdist.units import format_rate, format_time, parse_rate, parse_time
+from simdist.settings.units import format_rate, format_time, parse_rate, parse_time
 
 
 class _Gpu(NamedTuple):

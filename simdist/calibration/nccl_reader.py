@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from simdist.communication.algorithms import OPS
 from simdist.errors import InputError
 from simdist.files.log_reader import separate_processes, split_json
-from simdist.results.compare.grouping import group_by
+from simdist.storage.grouping import group_by
 
 _ELEMENT_BYTES = {
     **dict.fromkeys(("int8", "uint8", "char", "f8e4m3", "f8e5m2", "fp8_e4m3", "fp8_e5m2"), 1),

@@ -11,9 +11,9 @@ from typing import Any, Literal
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.network.topology import Topology
-from simdist.results.io.atomic import write_text_atomically
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.atomic import write_text_atomically
 
 #: The first line of a written file. Only files that start with it are replaced.
 MARKER = "# Written by simdist calibrate, which may overwrite this file unless you remove this line."

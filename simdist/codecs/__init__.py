@@ -20,7 +20,7 @@ from simdist.codecs.codec import (
 )
 from simdist.codecs.passthrough import Packed, from_bytes, to_bytes
 from simdist.codecs.variable_length import VariableLengthCodec
-from simdist.registry import export_lazily
+from simdist.settings.registry import export_lazily
 
 __all__ = [
     "Cast",

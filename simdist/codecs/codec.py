@@ -20,8 +20,8 @@ from torch import Tensor
 from simdist.codecs.noise_source import NoiseSource, draw_on_device
 from simdist.compute_types import CodingCost
 from simdist.errors import InputError
-from simdist.registry import Registry, get_import_path, parse_call
 from simdist.settings import Settings, describe_first_error
+from simdist.settings.registry import Registry, get_import_path, parse_call
 
 Payload: TypeAlias = "tuple[Tensor, ...]"
 

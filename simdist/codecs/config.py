@@ -12,8 +12,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator
 from simdist.codecs.codec import Codec, codec_named, codecs
 from simdist.codecs.variable_length import VariableLengthCodec
 from simdist.errors import InputError, warn_caller
-from simdist.registry import MAIN, parse_call, to_absolute_import_path
 from simdist.settings import Coerced
+from simdist.settings.registry import MAIN, parse_call, to_absolute_import_path
 
 
 def get_cached_codec(text: str) -> Codec:

@@ -16,7 +16,7 @@ from simdist.calibration.calibrate import calibrate_files
 from simdist.calibration.result import Comparison, round_significant
 from simdist.machine.terminal import wrap
 from simdist.scenario.overrides import parse_set
-from simdist.units import format_rate, format_size, format_time
+from simdist.settings.units import format_rate, format_size, format_time
 
 #: With more rows than this, each nccl-tests table is summarized in one row unless ``--verbose`` is given.
 _MAX_ROWS = 36

@@ -7,12 +7,12 @@ from typing import Any
 
 from simdist.codecs import codecs
 from simdist.communication.algorithms import collectives
-from simdist.named_config import ComponentKind
-from simdist.registry import Registry, get_doc_summary
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
 from simdist.scenario.privacy import NOISE, PrivacySettings
 from simdist.scenario.schema_docs import describe_settings
 from simdist.settings import Settings
+from simdist.settings.named_config import ComponentKind
+from simdist.settings.registry import Registry, get_doc_summary
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
 from simdist.timing.compute.settings import STRAGGLERS
 from simdist.tracking import trackers

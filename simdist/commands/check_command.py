@@ -12,7 +12,6 @@ from pydantic import BaseModel
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.unused_settings import drop_shared_notes
 from simdist.runs.builders import assign_actor_blocks, build_job, build_task
 from simdist.runs.process_memory import estimate_peak_bytes
 from simdist.runs.relaunch import describe_command
@@ -28,13 +27,14 @@ from simdist.scenario.loading import load, parse_set, read_data
 from simdist.scenario.overrides import override
 from simdist.scenario.size_limits import estimate_memory
 from simdist.schedules import Job
+from simdist.settings.units import format_size
+from simdist.storage.unused_settings import drop_shared_notes
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.rungs import expand_rungs
 from simdist.studies.second_size import build_cluster
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
-from simdist.units import format_size
 from simdist.workloads.data.record_batches import RecordBatches
 from simdist.workloads.workload import Task
 

@@ -14,22 +14,22 @@ from rich.console import Console
 
 from simdist.commands.output import format_optional
 from simdist.errors import InputError
-from simdist.results.compare.loss_metrics import lacks_loss
-from simdist.results.compare.timings import mean_step_seconds
-from simdist.results.compare.warnings import (
+from simdist.reports.compare.loss_metrics import lacks_loss
+from simdist.reports.compare.timings import mean_step_seconds
+from simdist.reports.compare.warnings import (
     describe_memory_shortages,
     describe_mesh_changes,
     describe_revisions,
     describe_training_notes,
     explain_one_replica,
 )
-from simdist.results.config_diff import diff_configs
-from simdist.results.imported_losses import describe_files
-from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
-from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
-from simdist.results.numerics import infer_revision
-from simdist.results.summary_tables.sweep import build_sweep_tables
-from simdist.units import format_size, format_time
+from simdist.reports.summary_tables.sweep import build_sweep_tables
+from simdist.settings.units import format_size, format_time
+from simdist.storage.config_diff import diff_configs
+from simdist.storage.imported_losses import describe_files
+from simdist.storage.numerics import infer_revision
+from simdist.storage.run_reader import Run, align_runs, read_retimed_run, read_run
+from simdist.storage.stored_mesh import BUBBLES_NOTE, has_pipeline
 
 #: Rows of the results table: ``summary.json`` key, title and formatter.
 METRIC_ROWS: Sequence[tuple[str, str, Callable[[float], str]]] = (

@@ -17,12 +17,12 @@ from simdist.commands.gpu_report import report_checks
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import count_cores, machine_memory
 from simdist.machine.tempdirs import locked_tempdir
-from simdist.results.io.environment import find_version
-from simdist.results.io.run_reader import read_run
 from simdist.runs import runner
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
-from simdist.units import format_size
+from simdist.settings.units import format_size
+from simdist.storage.environment import find_version
+from simdist.storage.run_reader import read_run
 
 #: The source checkout or site-packages folder that contains simdist.
 INSTALL_ROOT = Path(__file__).parents[2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from simdist.results.io.staging import open_results
+from simdist.storage.staging import open_results
 from simdist.tracking.exporter import export
 
 

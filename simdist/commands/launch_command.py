@@ -13,7 +13,6 @@ from simdist.launcher.driver.execution import launch_script
 from simdist.launcher.driver.host_limit import describe_host_limit
 from simdist.machine.terminal import print_notice
 from simdist.network.builtin_topologies.sites import Sites
-from simdist.results.imported_losses import describe_ending
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import check_timing_keys
@@ -23,8 +22,9 @@ from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
+from simdist.settings.units import SECONDS_PER_DAY, format_days, format_rate, format_size, format_time
+from simdist.storage.imported_losses import describe_ending
 from simdist.timing.compute.uncertainty import is_estimated
-from simdist.units import SECONDS_PER_DAY, format_days, format_rate, format_size, format_time
 
 #: Number of kinds of communication that the summary lists.
 _MAX_LISTED = 5

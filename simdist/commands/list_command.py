@@ -52,9 +52,9 @@ def list_command(what: str | None) -> dict[str, Any]:
 
 def _describe_installed(kind: str, name: str) -> tuple[str, list[dict[str, str]]]:
     """Import an installed package's method, and return its summary and settings."""
-    from simdist.registry import Registry, get_doc_summary
     from simdist.scenario import OPTIMIZER
     from simdist.scenario.schema_docs import describe_settings
+    from simdist.settings.registry import Registry, get_doc_summary
 
     cls = OPTIMIZER.resolve_class(name) if kind == OPTIMIZER.title else Registry[Any](kind).get(name)
     keys = describe_settings(cls) if hasattr(cls, "model_fields") else []

@@ -22,9 +22,9 @@ from simdist.planner.model_replacement import build_plan_points
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import extend_sweep, load, parse_set
+from simdist.settings.units import format_size, format_time
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
-from simdist.units import format_size, format_time
 
 #: Relative differences that get a note: between the losses, and between the slowest and the fastest period.
 _LOSS_TOLERANCE = 0.01

@@ -93,7 +93,7 @@ def parse_sites(
 
 def parse_tokens(text: str | None) -> float | None:
     """Parse ``--tokens``."""
-    from simdist.units import parse_count
+    from simdist.settings.units import parse_count
 
     try:
         return None if text is None else parse_count(text)

@@ -40,18 +40,18 @@ from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_plan_notes
 from simdist.planner.remedies import find_remedy
 from simdist.planner.site_selection import SubsetPlan, has_unequal_sites, plan_best_site, plan_best_subset
-from simdist.results.io.atomic import atomic_folder, write_text_atomically
-from simdist.results.io.operation_log import write_program
-from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
-from simdist.results.io.recorder import Recorder, mean_times, write_json
-from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.results.io.taken_buckets import describe_buckets
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.reruns import keep_planned_overlap
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import describe_uncrossed_bandwidth, explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
+from simdist.storage.atomic import atomic_folder, write_text_atomically
+from simdist.storage.operation_log import write_program
+from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
+from simdist.storage.recorder import Recorder, mean_times, write_json
+from simdist.storage.step_columns import TIME_COLUMNS
+from simdist.storage.taken_buckets import describe_buckets
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
 
@@ -342,7 +342,7 @@ def write_plan(planned: RunEstimate, folder: Path) -> None:
     write_program(folder / "program.json", planned.recording)
     write_json(folder / "plan.json", planned.to_dict())
     from simdist.commands.plan_figure import memory_figure
-    from simdist.results.figures.style import save_figure
+    from simdist.reports.figures.style import save_figure
 
     save_figure(memory_figure(planned), folder / "memory")
     columns = {name: [row[name] for row in recorder.steps] for name in planned.split}

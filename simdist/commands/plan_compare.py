@@ -56,22 +56,22 @@ from simdist.planner.remedies import MIN_SPEEDUP
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, find_slowest_rate
 from simdist.planner.setup_text import describe_taken_buckets
 from simdist.planner.site_selection import has_unequal_sites
-from simdist.results.compare.comparison import compare
-from simdist.results.compare.conditions import summarize_differences
-from simdist.results.compare.labels import quote_label
-from simdist.results.compare.margins import export_margin
-from simdist.results.compare.real_size import DEFAULT_TOKENS
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.output_folder import claim_folder, create_unique_folder
-from simdist.results.io.recorder import write_json
-from simdist.results.reporting.template_loader import load_template
-from simdist.results.summary_tables.base import format_short
+from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.conditions import summarize_differences
+from simdist.reports.compare.margins import export_margin
+from simdist.reports.compare.real_size import DEFAULT_TOKENS
+from simdist.reports.page.template_loader import load_template
+from simdist.reports.summary_tables.base import format_short
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
 from simdist.scenario.validation_errors import validate_settings
+from simdist.settings.units import format_count, format_rate, format_size, format_time
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.labels import quote_label
+from simdist.storage.output_folder import claim_folder, create_unique_folder
+from simdist.storage.recorder import write_json
 from simdist.studies.real_size import read_multipliers, weigh_ranking
-from simdist.units import format_count, format_rate, format_size, format_time
 
 _MIN_USEFUL_UTILIZATION = 0.02
 EQUAL_TOKENS_NOTE = (
@@ -156,7 +156,7 @@ def compare_command(
         study_notes = [] if study is None else _write_study(ranking, study, report_options)
         if ranking.real_size is not None:
             # Importing Matplotlib earlier would delay the headline.
-            from simdist.results.reporting.real_size_report import write_real_size_report
+            from simdist.reports.page.real_size_report import write_real_size_report
 
             result["report"] = str(write_real_size_report(ranking.real_size, folder))
 
@@ -211,8 +211,8 @@ def _list_fitting(ranking: Ranking) -> list[RankedMethod]:
 
 def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Path:
     """Write ``plan.json``, the methods as ``sweep.yaml``, and the figure, whose path is returned."""
-    from simdist.results.figures.style import save_figure
-    from simdist.results.figures.utilization import plot_utilization
+    from simdist.reports.figures.style import save_figure
+    from simdist.reports.figures.utilization import plot_utilization
 
     scenario, network = ranking.scenario, ranking.scenario.network
     methods = {one.candidate.label: one.settings for one in add_bf16_label(ranking).methods}

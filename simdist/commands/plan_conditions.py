@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from simdist.commands.plan_summary import format_options
+from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.ranking import ONE_SITE, Ranking
-from simdist.results.compare.labels import join_words, quote_label
-from simdist.results.compare.link_use import CONNECTIONS_KEY
-from simdist.results.compare.margins import Margin
-from simdist.units import format_days
+from simdist.reports.compare.margins import Margin
+from simdist.settings.units import format_days
+from simdist.storage.labels import join_words, quote_label
 
 
 def describe_conditions(ranking: Ranking, tokens: float | None) -> list[str]:

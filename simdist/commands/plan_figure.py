@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from simdist.planner.core import RunEstimate
 from simdist.planner.memory import PEAK_COMPONENT_LABELS
-from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
+from simdist.reports.figures.memory import MemoryInterval, plot_memory_over_step
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 
 

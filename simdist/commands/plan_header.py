@@ -10,8 +10,8 @@ from simdist.planner.setup_text import describe_devices, describe_exchange, desc
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario
 from simdist.settings import Settings
+from simdist.settings.units import format_count
 from simdist.timing.compute.uncertainty import is_estimated
-from simdist.units import format_count
 
 
 def format_plan_header(plans: Sequence[RunEstimate], with_steps: bool = True) -> str:

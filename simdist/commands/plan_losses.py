@@ -10,10 +10,10 @@ from simdist.commands.plan_header import format_plan_header
 from simdist.errors import format_command
 from simdist.planner.imported_run import ImportedRun, describe_batch, write_imported_runs
 from simdist.planner.notes import list_plan_notes
-from simdist.results.imported_losses import describe_ending, describe_estimate
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.scenario import Scenario
-from simdist.units import SECONDS_PER_DAY, format_count, format_days, format_time
+from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days, format_time
+from simdist.storage.imported_losses import describe_ending, describe_estimate
 
 
 def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: float | None) -> dict[str, Any]:

@@ -18,13 +18,13 @@ from simdist.machine.terminal import print_notice
 from simdist.planner.cache_entries import build_key, is_cache_enabled, parse_steps, read_entry, write_entry
 from simdist.planner.headline import ONE_SITE, compare_with_one_site, state_fastest
 from simdist.planner.step_range import could_tie
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.replay.core import replay
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import parse_link
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
-from simdist.units import format_time
+from simdist.settings.units import format_time
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
 
 if TYPE_CHECKING:
     from simdist.planner.core import RunEstimate

@@ -13,11 +13,11 @@ from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.remedies import Remedy
 from simdist.planner.site_selection import SubsetPlan
-from simdist.results.compare.labels import join_words
 from simdist.runs.batch_split import can_split_batch
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
-from simdist.units import format_count, format_days, format_size, format_time
+from simdist.settings.units import format_count, format_days, format_size, format_time
+from simdist.storage.labels import join_words
 
 CONVERGENCE_NOTE = "A plan says nothing about convergence: a method that sends less may need more tokens."
 

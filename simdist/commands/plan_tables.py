@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from simdist.planner.memory import PEAK_COMPONENT_LABELS
-from simdist.units import format_size, format_time
+from simdist.settings.units import format_size, format_time
 
 if TYPE_CHECKING:
     from rich.table import Table

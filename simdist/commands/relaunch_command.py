@@ -8,9 +8,9 @@ from typing import Any
 
 from simdist.commands.launch_command import run_launch
 from simdist.machine.terminal import print_notice
-from simdist.results.io.staging import open_output
 from simdist.runs.relaunch import check_relaunch
 from simdist.scenario.launch_settings import LaunchSettings
+from simdist.storage.staging import open_output
 from simdist.tracking.exporter import Exporter
 
 

@@ -15,16 +15,15 @@ from rich.text import Text
 
 from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
-from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.labels import list_labels, quote_label
-from simdist.results.compare.losses_in_time import list_timed_methods, parse_time_limit
-from simdist.results.compare.warnings import list_target_caveats
-from simdist.results.figures.bandwidth_figures import RETIME_HINT
-from simdist.results.figures.comparison import draw_selected
-from simdist.results.figures.print_width import parse_figure_width
-from simdist.results.reporting.experiment_summary import define_labels, describe_experiment, summarize_experiment
-from simdist.results.reporting.headline import format_headline_table, state_conclusion
-from simdist.results.reporting.html_report import (
+from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.losses_in_time import list_timed_methods, parse_time_limit
+from simdist.reports.compare.warnings import list_target_caveats
+from simdist.reports.figures.bandwidth_figures import RETIME_HINT
+from simdist.reports.figures.comparison import draw_selected
+from simdist.reports.figures.print_width import parse_figure_width
+from simdist.reports.page.experiment_summary import define_labels, describe_experiment, summarize_experiment
+from simdist.reports.page.headline import format_headline_table, state_conclusion
+from simdist.reports.page.html_report import (
     build_exported_tables,
     build_report_data,
     choose_report_folder,
@@ -32,17 +31,18 @@ from simdist.results.reporting.html_report import (
     write_figures,
     write_report,
 )
-from simdist.results.reporting.scaling_conclusion import state_scaling_conclusions
-from simdist.results.summary_tables.base import Table
-from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
-from simdist.results.summary_tables.budgets import build_loss_in_time_table
-from simdist.results.summary_tables.ladder import build_ladder_table
-from simdist.results.summary_tables.latex_summary import paper_table
-from simdist.results.summary_tables.scaling import build_scaling_table
-from simdist.results.summary_tables.sweep import build_sweep_tables
-from simdist.results.summary_tables.utilization import UtilizationTable
+from simdist.reports.page.scaling_conclusion import state_scaling_conclusions
+from simdist.reports.summary_tables.base import Table
+from simdist.reports.summary_tables.bottlenecks import describe_bottlenecks
+from simdist.reports.summary_tables.budgets import build_loss_in_time_table
+from simdist.reports.summary_tables.ladder import build_ladder_table
+from simdist.reports.summary_tables.latex_summary import paper_table
+from simdist.reports.summary_tables.scaling import build_scaling_table
+from simdist.reports.summary_tables.sweep import build_sweep_tables
+from simdist.reports.summary_tables.utilization import UtilizationTable
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.scenario.overrides import parse_set
+from simdist.storage.labels import list_labels, quote_label
 from simdist.studies.comparison import build_comparison, note_partial_settings
 from simdist.studies.report_cache import load_utilization
 

@@ -10,10 +10,10 @@ from simdist.commands.plan_command import calibrate_command, resolve_plan_scenar
 from simdist.commands.report_command import print_notes, select_tables, show_tables, split_keys, write_csv
 from simdist.machine.terminal import wrap
 from simdist.planner.cache_entries import caching_recordings
-from simdist.results.compare.comparison import compare
-from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.figures.print_width import parse_figure_width
-from simdist.results.reporting.real_size_report import (
+from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.real_size import RealSizeComparison
+from simdist.reports.figures.print_width import parse_figure_width
+from simdist.reports.page.real_size_report import (
     FIGURE,
     choose_real_size_folder,
     list_real_size_tables,

@@ -12,12 +12,8 @@ from rich.console import Console
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.progress_bars import show_progress_bars, track
-from simdist.results.compare.labels import join_words
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
-from simdist.results.io.taken_buckets import describe_buckets
-from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, format_column
-from simdist.results.summary_tables.sweep import RowTexts, build_sweep_tables
+from simdist.reports.summary_tables.base import SIZE_SCALES, TIME_SCALES, format_column
+from simdist.reports.summary_tables.sweep import RowTexts, build_sweep_tables
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import RetimingResults, find_finished_runs, retime_run
@@ -25,6 +21,10 @@ from simdist.runs.site_options import NO_SITES, SiteOptions
 from simdist.runs.sweep.naming import shorten_keys, value_label
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.overrides import parse_over, parse_set
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.labels import join_words
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
+from simdist.storage.taken_buckets import describe_buckets
 
 #: The most networks that a line lists as having the same bottleneck.
 _MAX_NAMED = 4

@@ -15,11 +15,11 @@ from simdist.commands.cli import app, run_and_exit
 from simdist.commands.output import report_error, set_debug
 from simdist.errors import InputError, suggest, trap_exit
 from simdist.machine.limits import count_cores
-from simdist.named_config import to_plain_data
-from simdist.registry import reject_during_import
 from simdist.scenario import KINDS
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.loading import find_file_functions, parse_over, parse_set
+from simdist.settings.named_config import to_plain_data
+from simdist.settings.registry import reject_during_import
 
 #: Commands that take a scenario file.
 COMMANDS = ("run", "sweep", "study", "plan", "tune", "check")

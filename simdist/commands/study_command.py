@@ -8,10 +8,10 @@ from typing import Any
 from simdist.commands.options import SweepOptions
 from simdist.commands.report_command import report_command
 from simdist.machine.progress_bars import show_progress_bars
-from simdist.named_config import to_plain_data
 from simdist.runs.sweep.launcher import use_cluster
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import KINDS
+from simdist.settings.named_config import to_plain_data
 from simdist.studies.settings import StudySettings
 from simdist.studies.study import run_study
 from simdist.tracking.exporter import Exporter

@@ -17,11 +17,8 @@ from simdist.errors import InputError, RunError
 from simdist.files.remote import is_url
 from simdist.machine.progress_bars import show_progress_bars
 from simdist.machine.terminal import get_width, print_notice, wrap
-from simdist.results.io.run_reader import read_run
-from simdist.results.io.staging import open_output, open_results
-from simdist.results.io.step_columns import DETECTION_COLUMNS
-from simdist.results.progress import format_epsilon
-from simdist.results.summary_tables.sweep import build_sweep_tables
+from simdist.reports.summary_tables.sweep import build_sweep_tables
+from simdist.runs.progress import format_epsilon
 from simdist.runs.retime.grids import count_networks, retime_trained
 from simdist.runs.sweep import runner
 from simdist.runs.sweep.failures import format_failures
@@ -30,9 +27,12 @@ from simdist.runs.sweep.naming import LABEL, label_differences, shorten_keys
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.runs.sweep.runner import PointOutcome
 from simdist.scenario import Sweep
+from simdist.settings.units import format_size, format_time
+from simdist.storage.run_reader import read_run
+from simdist.storage.staging import open_output, open_results
+from simdist.storage.step_columns import DETECTION_COLUMNS
 from simdist.studies.second_size import build_cluster
 from simdist.tracking.exporter import Exporter
-from simdist.units import format_size, format_time
 
 
 def sweep_command(

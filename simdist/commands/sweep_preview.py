@@ -10,10 +10,10 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.results.io.run_reader import find_runs
-from simdist.results.io.schemas import read_summary
 from simdist.scenario import Scenario
-from simdist.units import parse_rate
+from simdist.settings.units import parse_rate
+from simdist.storage.run_reader import find_runs
+from simdist.storage.schemas import read_summary
 
 PREVIEW = "preview.png"
 #: A preview is drawn only if the other runs will take longer than this many seconds together.
@@ -48,12 +48,12 @@ class SweepPreview:
                 self._draw(path.parent / PREVIEW)
 
     def _draw(self, file: Path) -> None:
-        from simdist.results.compare.comparison import compare_runs  # matplotlib is slow to import
-        from simdist.results.figures.bandwidth_figures import draw_time_vs_bandwidth
-        from simdist.results.figures.footnote import add_footnote
-        from simdist.results.figures.style import with_style
-        from simdist.runs.retime.alignment import align_conditions
-        from simdist.runs.retime.run_simulator import RunSimulator
+        from simdist.reports.compare.comparison import compare_runs  # matplotlib is slow to import
+        from simdist.reports.figures.bandwidth_figures import draw_time_vs_bandwidth
+        from simdist.reports.figures.footnote import add_footnote
+        from simdist.reports.figures.style import with_style
+        from simdist.reports.simulation.alignment import align_conditions
+        from simdist.reports.simulation.run_simulator import RunSimulator
 
         simulator = RunSimulator(shortcuts=True)
         found = [run for run in find_runs([file.parent]) if run.path in self._finished]

@@ -11,13 +11,13 @@ from rich.console import Console
 
 from simdist.commands.options import SweepOptions
 from simdist.errors import InputError, format_command
-from simdist.results.io.schemas import read_json
-from simdist.results.io.tuning_file import TuningFile
-from simdist.results.summary_tables.sweep import build_sweep_tables
+from simdist.reports.summary_tables.sweep import build_sweep_tables
 from simdist.runs.sweep.naming import value_label
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
+from simdist.storage.schemas import read_json
+from simdist.storage.tuning_file import TuningFile
 from simdist.studies.settings import TuningSettings
 from simdist.studies.study import run_tuning
 from simdist.studies.tuning import TUNING_RESULT_FILE

@@ -16,9 +16,9 @@ from rich.table import Table
 from rich.text import Text
 
 from simdist.errors import InputError
-from simdist.results.live_status import RunStatus, count_expected_runs, read_run_statuses
 from simdist.runs.sweep.progress import format_time_left
-from simdist.units import format_size, format_time
+from simdist.settings.units import format_size, format_time
+from simdist.storage.live_status import RunStatus, count_expected_runs, read_run_statuses
 
 #: Seconds between polls.
 POLL_SECONDS = 1.0

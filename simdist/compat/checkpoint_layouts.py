@@ -18,7 +18,7 @@ from simdist.workloads.workload import ParamSpec, Role
 if TYPE_CHECKING:
     from simdist.optimizers.base import Rule
     from simdist.parallelism.job import Job
-    from simdist.results.io.checkpoints import Checkpoint
+    from simdist.storage.checkpoints import Checkpoint
 
 
 def list_saved_stacks(checkpoint: Checkpoint, job: Job) -> list[Assignment]:

@@ -14,7 +14,7 @@ from typing import Any
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.io.schemas import read_yaml
+from simdist.storage.schemas import read_yaml
 
 OLD_FORMATS = (1, 2, 3)
 MIGRATION_FILE = "migration.json"

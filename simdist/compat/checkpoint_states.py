@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from simdist.engines.checkpoint_state import StateSource
     from simdist.optimizers.param_groups import Assignment
     from simdist.parallelism.job import Job
-    from simdist.results.io.checkpoints import Checkpoint
+    from simdist.storage.checkpoints import Checkpoint
 
 
 def upgrade_states(checkpoint: Checkpoint, engine: StateSource, job: Job) -> tuple[list[SerializedBlock], list[str]]:

@@ -9,7 +9,7 @@ from typing import Any
 from simdist.compat.scenario_comparison import upgrade_scenario
 from simdist.compat.scenarios import pin_bucket_order
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.config_diff import flatten_config
+from simdist.storage.config_diff import flatten_config
 
 #: By dotted key: the last minor release with the former value, that value, and the one that replaced it.
 _DEFAULTS: dict[str, tuple[int, Any, Any]] = {

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError, warn_deprecated
-from simdist.registry import format_call, parse_call
+from simdist.settings.registry import format_call, parse_call
 
 NETWORK_KEYS = {"host_bandwidth": "host_bandwidth_shared"}
 _NCCL_BANDWIDTH = ("nccl(bandwidth=...)", "nccl, which reads the bandwidth from the simulated network")

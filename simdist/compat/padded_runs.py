@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.io.checkpoints import PADDED_FORMAT
-from simdist.results.numerics import infer_initial_revision
+from simdist.storage.checkpoints import PADDED_FORMAT
+from simdist.storage.numerics import infer_initial_revision
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.numerics import infer_initial_revision
+from simdist.storage.numerics import infer_initial_revision
 
 if TYPE_CHECKING:
     from simdist.workloads.data.record_batches import RecordBatches

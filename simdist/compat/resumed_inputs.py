@@ -20,11 +20,11 @@ from simdist.compat.scenario_comparison import _adopt, add_recent_keys, adopt_so
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.transformers_runs import find_model_overrides, pin_model, unpin_model
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.atomic import atomic_file, sync
+from simdist.storage.atomic import atomic_file, sync
+from simdist.storage.config_diff import flatten_config
 
 if TYPE_CHECKING:
-    from simdist.results.io.checkpoints import Checkpoint
+    from simdist.storage.checkpoints import Checkpoint
 
 CORPUS_NOTE = (
     "warning: the corpus files are unchanged, but this version orders or decodes them differently. The validation "

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.compat.keys import NETWORK_KEYS, rename_keys, translate_collectives
-from simdist.registry import format_call, parse_call
+from simdist.settings.registry import format_call, parse_call
 
 #: keys that b096ffa always saved and that hand-written scenarios do not list together
 _SAVED_KEYS = {

@@ -80,7 +80,7 @@ def _is_former(scenario: Mapping[str, Any]) -> bool:
 
 def _read_trained_scenario(run: Path) -> Mapping[str, Any]:
     """Return the scenario of a run's last checkpoint, or else its ``scenario.yaml``, which a failed resume rewrites."""
-    from simdist.results.io.schemas import read_yaml
+    from simdist.storage.schemas import read_yaml
 
     for file in sorted(run.glob("checkpoints/step-*/manifest.json"), reverse=True):
         with suppress(OSError, ValueError, KeyError, TypeError):  # damaged, or a format without the scenario

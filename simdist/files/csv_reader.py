@@ -21,7 +21,7 @@ from typing import Literal, TypeAlias
 from simdist.errors import InputError
 from simdist.files.size_limits import MAX_TABLE_ROWS, TABLE_LIMIT
 from simdist.files.text_reader import read_text
-from simdist.units import normalize_number
+from simdist.settings.units import normalize_number
 
 _SEPARATORS = "\t;,"
 #: Excel's optional first line that declares the separator.

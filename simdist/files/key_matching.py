@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeAlias
 
-from simdist.units import normalize_characters
+from simdist.settings.units import normalize_characters
 
 #: The keys and list indices that lead to a nested value.
 Location: TypeAlias = tuple[str | int, ...]

@@ -20,7 +20,7 @@ from simdist.files.json_reader import explain_json_error
 from simdist.files.key_matching import find_key, locate_field
 from simdist.files.text_reader import strip_code_fence
 from simdist.machine.limits import check_memory
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 #: The setting that selects the text field, for error messages.
 _KEY = "workload.field"

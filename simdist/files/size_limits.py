@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from simdist.errors import InputError
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 
 class SizeLimit(NamedTuple):

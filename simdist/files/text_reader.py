@@ -9,7 +9,7 @@ from simdist.errors import InputError
 from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
 from simdist.files.size_limits import YAML_LIMIT, SizeLimit
 from simdist.machine.limits import check_memory
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 
 def strip_code_fence(text: str) -> str:

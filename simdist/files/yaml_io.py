@@ -17,7 +17,7 @@ import yaml
 
 from simdist.errors import InputError
 from simdist.files.json_reader import MAX_INTEGER_DIGITS, MAX_NESTING_DEPTH
-from simdist.units import UNICODE_SPACES
+from simdist.settings.units import UNICODE_SPACES
 from simdist.url_redaction import redact_data
 
 #: Maximum number of extra values that aliases may expand to; enough for 1,000 links that share a set of attributes.

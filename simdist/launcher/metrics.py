@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import SupportsFloat
 
 from simdist.errors import InputError
-from simdist.results.io.step_columns import RESERVED_COLUMNS
+from simdist.storage.step_columns import RESERVED_COLUMNS
 
 #: Receives the metrics and whether they end the step. It is set only inside a launched rank.
 sinks: list[Callable[[Mapping[str, SupportsFloat], bool], None]] = []

@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from simdist.errors import InputError
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 #: Holds the control groups, through which a container or a batch scheduler limits CPU and memory on Linux.
 CGROUP_ROOT = Path("/sys/fs/cgroup")

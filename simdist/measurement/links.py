@@ -20,7 +20,7 @@ from simdist.measurement.host_time import WarmCost, fit_warm_cost
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
-from simdist.units import format_rate, format_time
+from simdist.settings.units import format_rate, format_time
 
 #: Sizes grow until a collective takes this many seconds, and this multiple of the smallest one's time.
 _LONG_SECONDS = 0.05

@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.results.io.atomic import write_text_atomically
+from simdist.storage.atomic import write_text_atomically
 from simdist.url_redaction import redact_data
 
 

@@ -34,7 +34,6 @@ from simdist.measurement.methods import (
 from simdist.measurement.ranks import MethodLoader, Placement, profile_alone, run_rank
 from simdist.measurement.result_file import choose_result_path, edit_result, write_result
 from simdist.optim.automatic_buckets import sends_buckets
-from simdist.results.io.environment import describe_machine
 from simdist.runs.builders import build_engine, build_job, load_task
 from simdist.runs.start_state import pin_commits
 from simdist.runs.timing_builders import build_step_simulator
@@ -44,6 +43,7 @@ from simdist.scenario.network_file import read_network_file
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import check_optimizer_fits
 from simdist.scenario.stored_models import get_commits
+from simdist.storage.environment import describe_machine
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, chooses_buckets
 

@@ -10,8 +10,8 @@ from simdist.network.link_settings import LinkSettings
 from simdist.network.max_min_fairness import Sharing, max_min_rates
 from simdist.network.network import Network
 from simdist.network.topology import Topology, add_link, topologies
-from simdist.registry import export_lazily
-from simdist.units import Rate
+from simdist.settings.registry import export_lazily
+from simdist.settings.units import Rate
 
 if TYPE_CHECKING:
     from simdist.network.builtin_topologies.client_server import ClientServer as ClientServer

@@ -17,7 +17,7 @@ from simdist.errors import InputError, suggest
 from simdist.network.array_types import Floats
 from simdist.network.lognormal import lognormal
 from simdist.settings import NonNegativeInt, PositiveFloat, Settings
-from simdist.units import Seconds
+from simdist.settings.units import Seconds
 
 #: Minimum period in seconds. Every bandwidth change is a simulation event, and one transfer can span many.
 _MIN_PERIOD = 1e-6

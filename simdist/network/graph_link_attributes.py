@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from simdist.errors import InputError
 from simdist.network.geo_distance import Coordinates, great_circle_distance
 from simdist.network.traces.columns import parse_rate_unit
-from simdist.units import parse_rate, parse_time
+from simdist.settings.units import parse_rate, parse_time
 
 _UNITS = {"K": Decimal("1e3"), "M": Decimal("1e6"), "G": Decimal("1e9"), "T": Decimal("1e12")}
 

@@ -15,7 +15,7 @@ from simdist.network.flow_simulator import WindowLimit
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.replay import build_trace_variation
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
-from simdist.units import Bytes, Rate, Seconds
+from simdist.settings.units import Bytes, Rate, Seconds
 
 #: Default window in bytes: half of Linux's maximum receive buffer (tcp_rmem: 6 MiB). The other half is reserved for
 #: overhead (tcp_adv_win_scale: 1).
@@ -24,6 +24,9 @@ _DEFAULT_WINDOW = 3 * 2**20
 LONG_ROUND_TRIP_SECONDS = 1e-3
 #: Packet size in bytes if ``mtu`` is not set.
 _DEFAULT_MTU = 1500
+
+#: The dotted key of the setting that comparisons make equal for all methods.
+CONNECTIONS_KEY = "network.parallel_connections"
 
 
 class LinkSettings(Settings):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.topology import Topology
-from simdist.units import format_time
+from simdist.settings.units import format_time
 
 #: A latency in seconds that dwarfs all others.
 _PROBE_LATENCY = 1e3

@@ -15,9 +15,9 @@ from simdist.network.link_settings import LinkSettings
 from simdist.network.network import Network
 from simdist.network.placement import PlacementSettings
 from simdist.network.routing import RoutingPolicy
-from simdist.registry import Registry, to_absolute_import_path
 from simdist.settings import NonNegativeInt, is_built_in
-from simdist.units import Rate, Seconds
+from simdist.settings.registry import Registry, to_absolute_import_path
+from simdist.settings.units import Rate, Seconds
 
 #: With their threads, settings and workers. Every row of a ranking is replayed on the same few dozen networks.
 _recent_networks = deque[tuple[object, Network]](maxlen=64)

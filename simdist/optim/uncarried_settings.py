@@ -9,9 +9,9 @@ from typing import Any
 
 from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.rank_state import Origin
-from simdist.results.config_diff import flatten_config
 from simdist.scenario import Scenario
 from simdist.settings import Settings, is_built_in
+from simdist.storage.config_diff import flatten_config
 from simdist.workloads.workload import Workload
 
 _BY_FSDP = "FSDP2 sends these itself, in the dtypes of its MixedPrecisionPolicy"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from simdist.optimizers.base import Closure, Decay, MeshShape, Rule, Stack, StepInputs, optimizers
 from simdist.optimizers.param_groups import Assignment, stacks
-from simdist.registry import export_lazily
+from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.optimizers.ada_orth_dion import AdaOrthDion as AdaOrthDion

@@ -23,8 +23,8 @@ from simdist.program import MeshShape, Worker, together
 from simdist.program.state_layout import StateLayout
 from simdist.program.state_serialization import iter_tensors
 from simdist.program.step_pattern import StepPattern
-from simdist.registry import Registry
 from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings
+from simdist.settings.registry import Registry
 
 
 def _below_one(value: float) -> float:

@@ -6,10 +6,10 @@ from typing import Annotated, TypeAlias
 
 from pydantic import BeforeValidator, SerializeAsAny
 
-from simdist.named_config import ComponentKind
 from simdist.optimizers.base import Rule, optimizers
 from simdist.optimizers.torch_bridge.adapter import wrap_if_torch_optimizer
 from simdist.settings import Coerced
+from simdist.settings.named_config import ComponentKind
 
 OPTIMIZER = ComponentKind(
     optimizers, Rule, "simdist.optimizers", adapt=wrap_if_torch_optimizer, adapts="torch.optim.Optimizer"

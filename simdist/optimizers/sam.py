@@ -13,11 +13,11 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.named_config import make_validation_error, to_plain_data
 from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
 from simdist.optimizers.config import OPTIMIZER
 from simdist.program import Worker
 from simdist.settings import PositiveFloat
+from simdist.settings.named_config import make_validation_error, to_plain_data
 
 #: Settings of the base optimizer that are kept next to ``base``, where sweeps and tuning expect them.
 _SHARED_KEYS = ("lr", "weight_decay")

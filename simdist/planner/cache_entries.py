@@ -21,10 +21,10 @@ from typing import Any, TypeVar
 
 import simdist
 from simdist.machine.user_cache import get_cache_folder, store_in_cache
-from simdist.results.io.operation_log import StepCycle, parse_event_log, parse_wave, serialize_event_log, serialize_wave
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import RecordedSteps
+from simdist.storage.operation_log import StepCycle, parse_event_log, parse_wave, serialize_event_log, serialize_wave
 
 T = TypeVar("T")
 

@@ -31,9 +31,6 @@ from simdist.planner.sample_notes import list_sample_notes
 from simdist.planner.step_range import estimate_step_range
 from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.planner.tensor_parallel import list_tensor_parallel_notes
-from simdist.results.io.operation_log import Op, Recording
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
-from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
@@ -43,10 +40,13 @@ from simdist.runs.replay.repeated_waves import count_waves, iter_compute_seconds
 from simdist.runs.timing_builders import build_compute, build_link_traffic
 from simdist.scenario import Scenario
 from simdist.scenario.assumed_values import list_assumption_notes
+from simdist.settings.units import SECONDS_PER_DAY, format_days, format_size, format_time
+from simdist.storage.operation_log import Op, Recording
+from simdist.storage.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
+from simdist.storage.taken_buckets import summarize_buckets
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.graph.graph_cache import GraphCache
 from simdist.timing.shared_results import SharedResults
-from simdist.units import SECONDS_PER_DAY, format_days, format_size, format_time
 from simdist.workloads.workload import Task, Unit
 
 #: Ledger purposes under which gradient compressors record their computation.

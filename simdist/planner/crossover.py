@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from simdist.planner.ranking import RankedMethod, Ranking
 from simdist.planner.retiming import find_slow_link, find_slowest_rate, retime_step, scale_slow_links
-from simdist.results.compare.margins import Margin, measure_margin
+from simdist.reports.compare.margins import Margin, measure_margin
 from simdist.timing.compute.uncertainty import find_compute_range
 from simdist.timing.shared_results import SharedResults
 

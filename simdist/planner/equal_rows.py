@@ -11,15 +11,16 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import has_windows
+from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import change_network, retime_step
 from simdist.planner.site_selection import Planner
-from simdist.results.compare.conditions import BATCH, LAYOUT, Amount, Difference, Rival, find_differences
-from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, count_most_connections, measure_link_use
-from simdist.results.summary_tables.base import TIE_TOLERANCE
+from simdist.reports.compare.conditions import BATCH, LAYOUT, Amount, Difference, Rival, find_differences
+from simdist.reports.compare.link_use import LinkUse, count_most_connections, measure_link_use
+from simdist.reports.summary_tables.base import TIE_TOLERANCE
 from simdist.scenario import Scenario
 
 

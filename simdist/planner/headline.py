@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from simdist.results.compare.labels import join_labels
+from simdist.storage.labels import join_labels
 
 #: Label of the baseline on one site alone.
 ONE_SITE = "AdamW, one site"

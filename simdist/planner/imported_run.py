@@ -10,26 +10,26 @@ from typing import Any
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.files.loss_curves import BatchMismatchError, LossCurve, read_loss_curve
+from simdist.loss_logs.curves import BatchMismatchError, LossCurve, read_loss_curve
 from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.limits import IMPORTED_STEP_LIMIT
 from simdist.planner.core import RunEstimate, build_meta_task, count_global_batch
 from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.step_patterns import list_custom_methods
 from simdist.planner.whole_run import plan_whole_run
-from simdist.results.io.operation_log import write_program
-from simdist.results.io.output_folder import claim_folder, create_unique_folder
-from simdist.results.io.recorder import Recorder, write_diagnostics, write_json
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.retimed_tables import write_step_columns
-from simdist.results.io.schemas import Column
-from simdist.results.io.taken_buckets import select_buckets
 from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.replay_result import ReplayResult
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.assumed_values import list_assumption_notes
 from simdist.scenario.overrides import override
-from simdist.units import format_size
+from simdist.settings.units import format_size
+from simdist.storage.operation_log import write_program
+from simdist.storage.output_folder import claim_folder, create_unique_folder
+from simdist.storage.recorder import Recorder, write_diagnostics, write_json
+from simdist.storage.repetition import Repetition
+from simdist.storage.retimed_tables import write_step_columns
+from simdist.storage.schemas import Column
+from simdist.storage.taken_buckets import select_buckets
 from simdist.workloads.workload import Task
 
 

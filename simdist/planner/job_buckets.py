@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from simdist.planner.dry_runs import SimulatorCache
 from simdist.planner.model_scenarios import vary_scenario
-from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
+from simdist.storage.taken_buckets import summarize_buckets
 
 
 @preserve_user_state()

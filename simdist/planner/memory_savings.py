@@ -8,7 +8,7 @@ from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job
 from simdist.planner.memory import estimate_job_memory, resolve_frozen_dtype
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
-from simdist.units import format_size
+from simdist.settings.units import format_size
 from simdist.workloads.transformers import Transformers
 
 #: The number of chunks that a search tries, which leaves about 3 % of the logits in memory.

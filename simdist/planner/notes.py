@@ -7,9 +7,9 @@ from collections.abc import Collection, Sequence
 from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job
 from simdist.planner.memory_savings import list_memory_notes
 from simdist.planner.model_argument import DEFAULT_SCENARIO
-from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
 from simdist.scenario import Scenario
+from simdist.storage.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.timing.compute.uncertainty import is_estimated
 
 _SLOW_LINK_DEFAULTS = {**DEFAULT_SCENARIO, "overlap": {"policy": "dataflow"}}

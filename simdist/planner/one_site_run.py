@@ -10,13 +10,13 @@ from simdist.errors import InputError
 from simdist.machine.gc_control import disable_full_gc
 from simdist.planner.core import build_meta_task
 from simdist.planner.whole_run import plan_whole_run
-from simdist.results.compare.one_site import OneSiteTimes
+from simdist.reports.compare.one_site import OneSiteTimes
+from simdist.reports.simulation.one_site_plan import OneSitePlan
 from simdist.runs.one_site import build_one_site_overrides
-from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 
 def is_wide_cast(name: str) -> bool:

@@ -15,6 +15,7 @@ from simdist.errors import InputError
 from simdist.machine.forked_call import ForkedBatches
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.flow_solver import load_kernel_ahead
+from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.candidates import (
     BASELINE,
     BF16_LABEL,
@@ -52,9 +53,8 @@ from simdist.planner.site_selection import (
     plan_method_alone,
 )
 from simdist.planner.step_range import could_tie
-from simdist.results.compare.conditions import Difference
-from simdist.results.compare.link_use import CONNECTIONS_KEY
-from simdist.results.compare.real_size import RealSizeComparison
+from simdist.reports.compare.conditions import Difference
+from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario

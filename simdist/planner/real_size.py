@@ -11,6 +11,7 @@ from simdist.codecs.config import get_cached_codec
 from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
@@ -32,21 +33,20 @@ from simdist.planner.setup_text import (
 from simdist.planner.site_selection import plan_method_alone
 from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
 from simdist.planner.step_surface import fit_step_surface
-from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
-from simdist.results.compare.labels import group_by_reason, join_labels, quote_label
-from simdist.results.compare.link_use import CONNECTIONS_KEY
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.run_reader import Run
+from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.assumed_values import list_adaptive_parts
 from simdist.scenario.compression_warnings import can_average_gradients
 from simdist.scenario.overrides import override
 from simdist.scenario.variable_length import find_variable_length_codecs
+from simdist.settings.units import format_count, format_size
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.labels import group_by_reason, join_labels, quote_label
+from simdist.storage.run_reader import Run
 from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
-from simdist.units import format_count, format_size
 
 #: A study's verdict is repeated at this multiple of the global batch, because the batch moves every crossover.
 BATCH_FACTOR = 4

@@ -12,12 +12,12 @@ from simdist.planner import core
 from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.memory_fit import change_plan
 from simdist.planner.model_scenarios import select_schedule
-from simdist.registry import format_call, parse_call
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.scenario.timing_config import resize_shards
+from simdist.settings.registry import format_call, parse_call
+from simdist.settings.units import format_rate
 from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW
-from simdist.units import format_rate
 
 #: A remedy must raise the throughput by at least this factor.
 MIN_SPEEDUP = 1.05

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from simdist.runs.replay.recording import Replay
 from simdist.scenario import Scenario
-from simdist.units import format_error, format_time
+from simdist.settings.units import format_error, format_time
 
 
 def list_sample_notes(scenario: Scenario, replayed: Replay, is_cycle: bool) -> Iterator[str]:

@@ -23,13 +23,13 @@ from simdist.planner.ranking import RankedMethod, Ranking
 from simdist.planner.real_size import list_fixed_settings
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, retime_step, scale_slow_links
 from simdist.planner.site_spans import AXES, measure_spans
-from simdist.results.compare.labels import group_by_reason, join_labels
 from simdist.runs.replay.repeated_waves import iter_compute_seconds
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.settings.units import format_rate, format_time
+from simdist.storage.labels import group_by_reason, join_labels
 from simdist.timing.compute.roofline import PASSES
-from simdist.units import format_rate, format_time
 from simdist.workloads import ByteGPT
 
 #: The study has at most this many replicas or shards, which keeps it small.

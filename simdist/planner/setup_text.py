@@ -8,13 +8,13 @@ from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.route_latency import count_latencies, format_latency
 from simdist.planner.core import RunEstimate
-from simdist.results.compare.labels import group_by_reason, join_labels
-from simdist.results.io.taken_buckets import describe_buckets
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings
+from simdist.settings.units import format_rate, format_time
+from simdist.storage.labels import group_by_reason, join_labels
+from simdist.storage.taken_buckets import describe_buckets
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.units import format_rate, format_time
 
 
 def summarize_cluster(scenario: Scenario) -> str:

@@ -9,13 +9,13 @@ import numpy as np
 
 from simdist.planner.core import RunEstimate
 from simdist.planner.retiming import change_network
-from simdist.results.compare.link_map import LATENCIES, RATES
-from simdist.results.compare.link_surface import Patch
-from simdist.results.io.schemas import Column
+from simdist.reports.compare.link_map import LATENCIES, RATES
+from simdist.reports.compare.link_surface import Patch
+from simdist.reports.simulation.link_fit import MAX_SIMULATIONS, fit_links
 from simdist.runs.replay.core import RoutingCache
-from simdist.runs.retime.link_fit import MAX_SIMULATIONS, fit_links
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.storage.schemas import Column
 from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, classify_exchange
 
 

@@ -14,10 +14,10 @@ from simdist.planner.step_patterns import (
     list_method_patterns,
 )
 from simdist.program.step_pattern import StepPattern
-from simdist.results.io.repetition import Repetition
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.storage.repetition import Repetition
 from simdist.workloads.workload import Task
 
 #: A sample of steps that do not repeat has at least this many steps and this many periods, if the mesh allows it.

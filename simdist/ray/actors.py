@@ -43,7 +43,7 @@ from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.notices import take_notices
 from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
 from simdist.ray.waiting import POLL_SECONDS, START_SECONDS, Wait, wait_for_start
-from simdist.units import format_size
+from simdist.settings.units import format_size
 from simdist.user_frames import describe_error, is_from_user_code
 
 #: Seconds to wait for Ray to report an actor's death after its peers have lost their connections to it.

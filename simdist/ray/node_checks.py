@@ -25,7 +25,7 @@ def describe_version_mismatch(driver: Mapping[str, str], nodes: Sequence[NodeInf
     """Return an error message if any node's package versions differ from the driver's, or else an empty string.
 
     Different versions may generate different random numbers or misread each other's messages. Different processors, or
-    different builds of one version, only round differently; :func:`simdist.results.io.environment.record_nodes` reports
+    different builds of one version, only round differently; :func:`simdist.storage.environment.record_nodes` reports
     those.
     """
     mismatch = describe_mismatches([("the driver", driver), *((node.name, node.versions) for node in nodes)], VERSIONS)

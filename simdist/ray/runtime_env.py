@@ -25,7 +25,7 @@ from simdist.errors import InputError, join_first
 from simdist.machine.ray_job import read_job_environment
 from simdist.machine.terminal import print_notice
 from simdist.ray.internals import find_private, patch_private
-from simdist.registry import collect_notebook_definitions, register_notebook_definitions
+from simdist.settings.registry import collect_notebook_definitions, register_notebook_definitions
 
 PACKAGE = Path(__file__).parents[1]
 
@@ -85,7 +85,7 @@ def upload_full_package() -> Iterator[None]:
     """Keep the working directory's exclude patterns from applying to this package, and compress all uploads.
 
     Ray applies ``excludes`` to ``py_modules`` too and has no setting to prevent it. An excluded symlink named
-    ``results`` would otherwise remove ``simdist.results`` from the upload. Ray's own archives are not compressed, and
+    ``reports`` would otherwise remove ``simdist.reports`` from the upload. Ray's own archives are not compressed, and
     nodes on slow links would not receive them in time.
     """
 

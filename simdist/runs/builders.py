@@ -56,7 +56,7 @@ from simdist.timing.pacing import Pacer, guard_long_sleeps
 if TYPE_CHECKING:
     from simdist.program.program import Program
     from simdist.ray.engine import ActorSetup
-    from simdist.results.io.checkpoints import Checkpoint
+    from simdist.storage.checkpoints import Checkpoint
     from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import Task
 

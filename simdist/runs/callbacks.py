@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.errors import InputError, RunError
-from simdist.results.io.recorder import STEPS_SCHEMA
+from simdist.storage.recorder import STEPS_SCHEMA
 from simdist.tracking import chosen
 
 if TYPE_CHECKING:

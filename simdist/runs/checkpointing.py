@@ -15,24 +15,24 @@ from simdist.compat.resumed_inputs import record_migration, upgrade_saved_scenar
 from simdist.engines.checkpoint_state import META, SerializedBlock, load_plain_data
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
 from simdist.errors import InputError, ProgramError, RunError, format_command
-from simdist.registry import hash_loaded_files
-from simdist.results.config_diff import diff_configs
-from simdist.results.io.atomic import is_disk_full
-from simdist.results.io.checkpoints import Checkpoint, CheckpointManager, RunHistory
 from simdist.runs.mesh_history import describe_mesh_change
 from simdist.runs.resume_validation import TIMING_SECTIONS, find_incompatible_changes
+from simdist.settings.registry import hash_loaded_files
+from simdist.storage.atomic import is_disk_full
+from simdist.storage.checkpoints import Checkpoint, CheckpointManager, RunHistory
+from simdist.storage.config_diff import diff_configs
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from simdist.engines.engine import BaseEngine, Engine, StepGate
     from simdist.files.block_files import StoredBlock
-    from simdist.results.io.operation_log import Recording
-    from simdist.results.io.schemas import MeshChange
     from simdist.runs.final_model import FinalModel
     from simdist.runs.session import Session
     from simdist.scenario import Scenario
     from simdist.schedules import Job
+    from simdist.storage.operation_log import Recording
+    from simdist.storage.schemas import MeshChange
 
 #: Phrase in the error for a state that is not plain data. Parallel sweeps receive errors only as strings, and recognize
 #: this one by it.

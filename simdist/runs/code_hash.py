@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.registry import MAIN, get_cell_source
+from simdist.settings.registry import MAIN, get_cell_source
 
 _REFERENCE = re.compile(r"(?P<source>.+?\.py|[\w.]+):(?P<name>\w+)")
 

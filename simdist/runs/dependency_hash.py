@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from simdist.files.sibling_imports import USER_MODULE_PREFIX
-from simdist.registry import MAIN
+from simdist.settings.registry import MAIN
 from simdist.workloads.rng import global_generators
 from simdist.workloads.user_objects.object_graph import get_attributes, has_type
 

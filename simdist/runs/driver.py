@@ -12,8 +12,6 @@ from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
 from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
 from simdist.program.mapped_tensors import keep_releasing_pages
-from simdist.results.io.model_files import MODEL_FOLDER
-from simdist.results.io.operation_log import write_program
 from simdist.runs.builders import should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
@@ -21,6 +19,8 @@ from simdist.runs.final_model import FinalModel, export_final_model
 from simdist.runs.lockstep.record import LockstepRecord
 from simdist.runs.session import Session
 from simdist.scenario.stacking import explain_unstacked
+from simdist.storage.model_files import MODEL_FOLDER
+from simdist.storage.operation_log import write_program
 
 T = TypeVar("T")
 

@@ -17,11 +17,11 @@ from torch import Tensor
 
 from simdist.errors import InputError, RunError
 from simdist.program.mapped_tensors import is_mapped
-from simdist.results.io.atomic import atomic_file_set
-from simdist.results.io.checkpoints import FOLDER
-from simdist.results.io.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
-from simdist.results.io.recorder import Recorder, params_sha256
-from simdist.results.io.schemas import read_summary
+from simdist.storage.atomic import atomic_file_set
+from simdist.storage.checkpoints import FOLDER
+from simdist.storage.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
+from simdist.storage.recorder import Recorder, params_sha256
+from simdist.storage.schemas import read_summary
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario

@@ -15,9 +15,6 @@ from simdist.compat.checkpoint_states import upgrade_states
 from simdist.compat.transformers_runs import find_model_overrides
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at
 from simdist.errors import InputError
-from simdist.results.io.checkpoints import CheckpointManager
-from simdist.results.io.model_files import ADAPTER_FILE
-from simdist.results.io.schemas import read_summary
 from simdist.runs.builders import build_engine, build_event_engine, build_job, build_task
 from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
@@ -26,6 +23,9 @@ from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
+from simdist.storage.checkpoints import CheckpointManager
+from simdist.storage.model_files import ADAPTER_FILE
+from simdist.storage.schemas import read_summary
 from simdist.workloads.lora import load_adapter
 from simdist.workloads.module_adapter.module_task import ModuleTask
 

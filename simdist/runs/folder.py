@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.results.io.output_folder import claim_folder, create_unique_folder
-from simdist.results.io.recorder import Recorder, mean_times
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.storage.output_folder import claim_folder, create_unique_folder
+from simdist.storage.recorder import Recorder, mean_times
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
 
 if TYPE_CHECKING:
     from simdist.communication.ledger import Ledger

@@ -24,7 +24,6 @@ from simdist.machine.import_times import get_import_time, is_edited_since_import
 from simdist.machine.terminal import print_notice
 from simdist.ray.notices import post_notice
 from simdist.ray.runtime_env import PACKAGE, PortableConfig, explain_missing_uploads, format_node_name
-from simdist.registry import MAIN, hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.dependency_hash import is_user_namespace
 from simdist.runs.resume_validation import TIMING_SECTIONS
@@ -43,6 +42,7 @@ from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_commits, attach_config, get_attached_config, get_commits
 from simdist.settings import is_built_in
+from simdist.settings.registry import MAIN, hash_loaded_files
 from simdist.workloads.user_objects.module_isolation import return_objects
 from simdist.workloads.user_objects.shared_tensors import SharedTensors
 from simdist.workloads.workload import Task

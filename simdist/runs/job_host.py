@@ -14,7 +14,6 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from simdist.engines.engine import Engine
 from simdist.engines.event.engine import EventEngine
-from simdist.results.io.checkpoints import Checkpoint
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.builders import build_engine, build_event_engine
 from simdist.runs.data_partition import describe_partition
@@ -26,6 +25,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import describe_model
 from simdist.schedules import Job
+from simdist.storage.checkpoints import Checkpoint
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.io.schemas import Column
+from simdist.storage.schemas import Column
 
 
 def spread_losses(losses: Mapping[int, float], steps: int) -> Column:

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.scenario.timing_config import FAST_CLUSTER, HasTimingConfig
+from simdist.settings.units import format_time, parse_count, parse_time
 from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.units import format_time, parse_count, parse_time
 
 _RATE = re.compile(r"(?P<count>.+?) *(tok(ens)?|examples|samples) */ *s(ec)?(?P<each> */ *gpu)?", re.IGNORECASE)
 _EXPECTED = "expected the seconds per step or the throughput, such as 1.2s, 52000tokens/s or 6500tokens/s/gpu"

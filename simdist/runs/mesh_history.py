@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 from simdist.communication.ledger import LedgerEntry
 from simdist.errors import InputError
 from simdist.network.network import Network
-from simdist.results.config_diff import diff_configs
-from simdist.results.io.schemas import MeshChange
 from simdist.runs.resume_validation import TIMING_SECTIONS, is_mesh_key
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.scenario.validation_errors import validate_settings
+from simdist.storage.config_diff import diff_configs
+from simdist.storage.schemas import MeshChange
 from simdist.timing.shared_results import SharedResults
 from simdist.url_redaction import redact_data
 

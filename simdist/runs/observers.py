@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
-from simdist.results.unused_settings import parse_unused_key
+from simdist.storage.unused_settings import parse_unused_key
 
 
 class RunObserver(Protocol):

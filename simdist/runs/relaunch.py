@@ -8,9 +8,9 @@ from pathlib import Path
 
 from simdist.errors import InputError
 from simdist.files.import_trust import check_script_allowed
-from simdist.results.io.schemas import Environment, read_json
-from simdist.results.launched_scripts import format_words
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
+from simdist.storage.launched_scripts import format_words
+from simdist.storage.schemas import Environment, read_json
 
 #: Launches in earlier run-folder formats left out most elementwise work, and all copies to the host.
 _FIRST_FORMAT_WITH_TRAFFIC = 5

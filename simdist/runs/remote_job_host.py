@@ -18,8 +18,6 @@ from simdist.program.mapped_tensors import is_mapped, keep_releasing_pages, map_
 from simdist.ray.engine import ActorEngine, ActorSetup, add_parameters
 from simdist.ray.remote_object import RemoteObject, load_object, store_object
 from simdist.ray.runtime_env import format_node_name
-from simdist.results.io.checkpoints import Checkpoint, RunHistory
-from simdist.results.io.operation_log import ProgramFile
 from simdist.runs.builders import build_ray_engine, build_ray_event_engine, plan_actor_memory
 from simdist.runs.final_model import FinalModel, LocalFinalModel, ModelOutline
 from simdist.runs.input_consistency import DriverInputs
@@ -32,6 +30,8 @@ from simdist.runs.user_state import get_store_name
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Job
+from simdist.storage.checkpoints import Checkpoint, RunHistory
+from simdist.storage.operation_log import ProgramFile
 
 P = ParamSpec("P")
 T = TypeVar("T")

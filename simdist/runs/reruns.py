@@ -14,11 +14,11 @@ from simdist.compat.scenario_comparison import predates_software
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import check_folder, find_run_folders
-from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml
-from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.storage.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
+from simdist.storage.output_folder import detect_folder_kind
+from simdist.storage.schemas import Environment, FileSchema, read_json, read_yaml
 from simdist.timing.compute.uncertainty import read_speed_settings
 from simdist.timing.overlap.bucket_choice import chooses_buckets
 

@@ -19,11 +19,11 @@ from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
 from simdist.parallelism.resharding.tensors import Grid
 from simdist.parallelism.shard_dims import select_shard_dims
 from simdist.program import MeshShape
-from simdist.results.io.checkpoints import Checkpoint
 from simdist.runs.builders import build_program, build_wiring
 from simdist.scenario import Scenario
 from simdist.schedules import Job
 from simdist.schedules.schedule import Schedule
+from simdist.storage.checkpoints import Checkpoint
 
 
 @dataclass(frozen=True)

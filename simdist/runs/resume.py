@@ -22,19 +22,12 @@ from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
-from simdist.registry import MAIN
-from simdist.results.io.checkpoints import CheckpointManager
-from simdist.results.io.operation_log import ProgramFile, read_program
-from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder
-from simdist.results.io.recorder import Recorder
-from simdist.results.io.schemas import Environment, read_json, read_summary, read_yaml
-from simdist.results.launched_scripts import is_launched
-from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.host_choice import open_job
 from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
+from simdist.runs.progress import show_loading
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run, run
@@ -46,6 +39,13 @@ from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import restore_model
 from simdist.schedules import Job
+from simdist.settings.registry import MAIN
+from simdist.storage.checkpoints import CheckpointManager
+from simdist.storage.launched_scripts import is_launched
+from simdist.storage.operation_log import ProgramFile, read_program
+from simdist.storage.output_folder import detect_folder_kind, is_vacant, lock_folder
+from simdist.storage.recorder import Recorder
+from simdist.storage.schemas import Environment, read_json, read_summary, read_yaml
 
 
 def resume(

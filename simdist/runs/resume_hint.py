@@ -10,9 +10,9 @@ from typing import Any
 
 from simdist.errors import InputError, format_command
 from simdist.files.import_trust import UntrustedCodeError, block_bundled_imports
-from simdist.named_config import to_plain_data
-from simdist.registry import collect_notebook_definitions
 from simdist.scenario import KINDS, Scenario
+from simdist.settings.named_config import to_plain_data
+from simdist.settings.registry import collect_notebook_definitions
 from simdist.url_redaction import redact_data
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
-from simdist.results.config_diff import diff_configs
+from simdist.storage.config_diff import diff_configs
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
@@ -55,7 +55,7 @@ def find_incompatible_changes(
         now: the scenario to resume with.
         step: the last completed step.
         code_then, code_now: SHA-256 of each user source file by path, for ``was`` and ``now``
-            (:func:`simdist.registry.hash_loaded_files`).
+            (:func:`simdist.settings.registry.hash_loaded_files`).
     """
     differences = []
     # Values of a timing-dependent schedule depend on the network.

@@ -18,24 +18,24 @@ from simdist.machine.out_of_memory import format_failed_allocation, format_memor
 from simdist.machine.signals import defer_signals, handle_signals, raise_if_interrupted
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
-from simdist.registry import get_import_path
-from simdist.results.io.atomic import is_disk_full
-from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.recorder import Recorder
-from simdist.results.io.schemas import read_summary
-from simdist.results.progress import Progress, print_summary, show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.driver import complete_run
 from simdist.runs.folder import create_run_folder
 from simdist.runs.host_choice import open_job
 from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
+from simdist.runs.progress import Progress, print_summary, show_loading
 from simdist.runs.session import Session
 from simdist.runs.start_state import pin_commits
 from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import find_custom_methods
+from simdist.settings.registry import get_import_path
+from simdist.storage.atomic import is_disk_full
+from simdist.storage.output_folder import detect_folder_kind
+from simdist.storage.recorder import Recorder
+from simdist.storage.schemas import read_summary
 from simdist.timing.step_time import StepSimulator
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import AsyncLogger

@@ -13,17 +13,17 @@ from simdist.communication.ledger import Ledger
 from simdist.engines.engine import BaseEngine
 from simdist.errors import Diverged
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.recorder import Recorder
-from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
-from simdist.results.progress import Progress
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.folder import summarize_run
 from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
+from simdist.runs.progress import Progress
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.runs.user_code import list_modified
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.recorder import Recorder
+from simdist.storage.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.timing.step_time import StepSimulator
 from simdist.tracking.async_logger import NULL_LOGGER
 

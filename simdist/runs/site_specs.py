@@ -12,9 +12,9 @@ from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.scenario.validation_errors import truncated_repr, validate_settings
+from simdist.settings.units import parse_rate, parse_time
 from simdist.timing.compute.device_specs import CUSTOM_GPU, devices
 from simdist.timing.compute.settings import WorkerGroup
-from simdist.units import parse_rate, parse_time
 
 #: A cluster file, or each site as in ``--site`` or as an entry of such a file.
 Cluster: TypeAlias = "str | os.PathLike[str] | Sequence[str | Mapping[str, Any]]"

@@ -17,11 +17,11 @@ from simdist.engines.dry_run import META
 from simdist.engines.transfer_probe import TransferProbe
 from simdist.program.program import Program
 from simdist.program.transfer_labels import Label
-from simdist.results.unused_settings import UNUSED, get_setting
 from simdist.runs.builders import build_job, build_program, build_wiring
 from simdist.scenario import Scenario, WireSettings
 from simdist.schedules import Job, Schedule
 from simdist.settings import declares, is_built_in
+from simdist.storage.unused_settings import UNUSED, get_setting
 
 #: Up to this many parameters, summed over the probed replicas, real tensors are faster than loading the meta kernels.
 _SMALL_MODEL = 2**21

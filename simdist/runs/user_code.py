@@ -24,9 +24,9 @@ import torch
 from simdist import __version__
 from simdist.compat.import_paths import add_file_keys
 from simdist.errors import join_first
-from simdist.registry import MAIN, find_loaded_files, find_main_file
 from simdist.runs.code_hash import Reference, find_references, hash_user_code
 from simdist.runs.dependency_hash import CODE, KINDS, VALUE, find_packages, hash_dependencies, is_user_namespace
+from simdist.settings.registry import MAIN, find_loaded_files, find_main_file
 from simdist.workloads.user_objects.module_isolation import return_objects
 
 T = TypeVar("T")

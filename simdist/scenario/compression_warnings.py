@@ -9,9 +9,9 @@ from simdist.codecs.config import get_cached_codec, iter_codec_settings
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
-from simdist.results.unused_settings import NEEDS_REPLICAS
 from simdist.scenario.scenario import Scenario
 from simdist.schedules import Job
+from simdist.storage.unused_settings import NEEDS_REPLICAS
 
 
 def review_compression(scenario: Scenario, job: Job) -> Iterator[str]:

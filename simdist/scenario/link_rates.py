@@ -20,7 +20,7 @@ from simdist.network import Topology
 from simdist.network.route_latency import count_latencies
 from simdist.scenario.overrides import S
 from simdist.settings import AbsolutePath
-from simdist.units import Rate, Seconds, format_rate, format_time
+from simdist.settings.units import Rate, Seconds, format_rate, format_time
 
 #: Annotation metadata that identifies rate and file fields, and times.
 _RATE_MARKERS = tuple(typing.get_args(alias)[1] for alias in (Rate, AbsolutePath))

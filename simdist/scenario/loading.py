@@ -19,12 +19,12 @@ from simdist.files.folder_format import check_folder
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.machine.default_device import preserve_default_device
-from simdist.registry import load_file
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys, merge_overrides
 from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
 from simdist.scenario.stored_models import restore_model
 from simdist.scenario.validation_errors import format_validation_error, prefix_location, validate_settings
+from simdist.settings.registry import load_file
 from simdist.url_redaction import restore_data
 
 __all__ = [

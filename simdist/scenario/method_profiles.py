@@ -14,8 +14,8 @@ from typing import Any
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.results.config_diff import flatten_config
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
+from simdist.storage.config_diff import flatten_config
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.timing.compute.roofline import OPTIMIZER, ComputeModel

@@ -24,13 +24,13 @@ from simdist.errors import InputError, SimdistError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.files.yaml_io import parse_yaml
 from simdist.machine.terminal import print_notice
-from simdist.named_config import to_plain_data
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
-from simdist.registry import to_absolute_import_path
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions
 from simdist.scenario.validation_errors import validate_settings
+from simdist.settings.named_config import to_plain_data
+from simdist.settings.registry import to_absolute_import_path
 from simdist.timing.compute.settings import complete_speed_settings
 
 if TYPE_CHECKING:

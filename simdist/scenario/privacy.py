@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, SerializeAsAny
 
-from simdist.named_config import ComponentKind
 from simdist.parallelism.privacy.noise_base import IndependentNoise, Noise, noises
 from simdist.settings import Coerced, NonNegativeFloat, PositiveFloat, Settings
+from simdist.settings.named_config import ComponentKind
 
 NOISE = ComponentKind(noises, Noise, "simdist.parallelism.privacy.noise")
 

@@ -21,7 +21,6 @@ from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.limits import SWEEP_POINT_LIMIT
-from simdist.named_config import ComponentKind, to_plain_data
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
@@ -57,6 +56,7 @@ from simdist.scenario.validation_errors import validate_settings
 from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
+from simdist.settings.named_config import ComponentKind, to_plain_data
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
 

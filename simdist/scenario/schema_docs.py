@@ -30,7 +30,7 @@ from simdist.settings import (
     PositiveInt,
     Settings,
 )
-from simdist.units import Bytes, Rate, Seconds, format_rate, format_size, format_time
+from simdist.settings.units import Bytes, Rate, Seconds, format_rate, format_size, format_time
 
 
 class SettingDoc(NamedTuple):

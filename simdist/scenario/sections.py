@@ -12,11 +12,11 @@ from simdist.aggregation.aggregation import Aggregation, CompressionSetting
 from simdist.aggregation.attack_base import Attack, attacks
 from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
-from simdist.named_config import ComponentKind
 from simdist.optimizers.swa import SWASettings
 from simdist.scenario.timing_config import MeshSettings
 from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
-from simdist.units import Seconds
+from simdist.settings.named_config import ComponentKind
+from simdist.settings.units import Seconds
 
 ATTACK = ComponentKind(attacks, Attack, "simdist.aggregation.attacks")
 

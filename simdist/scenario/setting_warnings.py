@@ -29,9 +29,9 @@ from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.stacking import suggest_stacking
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.schedules import Job
+from simdist.settings.units import format_rate
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.timing.compute.roofline import ComputeModel
-from simdist.units import format_rate
 from simdist.workloads.workload import ParamSpec, Task
 
 #: Generic optimizer settings, which are not reported as ignored.

@@ -11,7 +11,7 @@ from simdist.errors import InputError
 from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_STEP_LIMIT, TENSOR_LIMIT, MemoryNeed, check_memory
 from simdist.scenario.scenario import Scenario
 from simdist.scenario.streaming import find_streaming_obstacle
-from simdist.units import format_size
+from simdist.settings.units import format_size
 
 #: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
 _BYTES_PER_STEP = 1000

@@ -23,11 +23,11 @@ from pydantic import (
 from simdist.communication.algorithms import collectives_named
 from simdist.errors import InputError, warn_caller
 from simdist.machine.limits import WORKER_LIMIT
-from simdist.named_config import ComponentKind, make_validation_error, to_plain_data
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
 from simdist.program.transfer_labels import ExchangeOptions
 from simdist.settings import Coerced, PositiveInt, Settings
+from simdist.settings.named_config import ComponentKind, make_validation_error, to_plain_data
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_group
 from simdist.timing.overlap import Overlap, overlaps
 

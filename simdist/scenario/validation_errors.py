@@ -8,8 +8,8 @@ from pydantic import BaseModel, ValidationError
 
 from simdist.errors import InputError
 from simdist.settings import Settings
-from simdist.validation_messages import describe_problems, iter_subclasses
-from simdist.validation_messages import truncated_repr as truncated_repr
+from simdist.settings.validation_messages import describe_problems, iter_subclasses
+from simdist.settings.validation_messages import truncated_repr as truncated_repr
 
 M = TypeVar("M", bound=BaseModel)
 

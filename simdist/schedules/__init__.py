@@ -14,8 +14,8 @@ from simdist.parallelism.pipeline.passes import PartialPasses
 from simdist.parallelism.replica import Replica
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program.program import Program, Report
-from simdist.registry import export_lazily
 from simdist.schedules.schedule import Conflicts, Schedule, schedules
+from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.schedules.adadagrad import AdAdaGrad as AdAdaGrad

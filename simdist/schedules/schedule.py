@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from simdist.errors import InputError
 from simdist.program.step_pattern import StepPattern
-from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.settings.registry import Registry
 
 if TYPE_CHECKING:
     from simdist.parallelism.job import Job

@@ -14,27 +14,27 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.parallel_calls import start_call
 from simdist.machine.progress_bars import track
-from simdist.named_config import to_plain_data
-from simdist.results.compare.assumptions import format_changes, list_changes, split_request
-from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
-from simdist.results.compare.link_map import LinkMap
-from simdist.results.compare.winners import count_choices
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.batch_sizes import read_mean_batch_size
-from simdist.results.io.run_reader import Run
-from simdist.results.reporting.experiment_summary import describe_latency
+from simdist.reports.compare.assumptions import format_changes, list_changes, split_request
+from simdist.reports.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
+from simdist.reports.compare.link_map import LinkMap
+from simdist.reports.compare.winners import count_choices
+from simdist.reports.page.experiment_summary import describe_latency
+from simdist.reports.simulation.alignment import compare_alike, list_retimed_folders
+from simdist.reports.simulation.alternatives import list_alternatives
+from simdist.reports.simulation.bucket_costs import note_costly_buckets
+from simdist.reports.simulation.crossovers import refine_crossovers
+from simdist.reports.simulation.link_map import map_links
+from simdist.reports.simulation.one_site_plan import OneSitePlan
+from simdist.reports.simulation.report_bottlenecks import find_bottlenecks
+from simdist.reports.simulation.run_simulator import RunSimulator
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
-from simdist.runs.retime.alternatives import list_alternatives
-from simdist.runs.retime.bucket_costs import note_costly_buckets
-from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import list_read_folders, read_shown_config
-from simdist.runs.retime.link_map import map_links
-from simdist.runs.retime.one_site_plan import OneSitePlan
-from simdist.runs.retime.report_bottlenecks import find_bottlenecks
-from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
+from simdist.settings.named_config import to_plain_data
+from simdist.storage.batch_sizes import read_mean_batch_size
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.run_reader import Run
 from simdist.studies.report_cache import LINK_MAP, ONE_SITE, load_or_compute, load_or_start
 from simdist.studies.second_size import start_second_size
 
@@ -60,7 +60,7 @@ def build_comparison(
     largest rung, with all of them in :attr:`Comparison.rungs`.
 
     Args:
-        target, by: see :func:`simdist.results.compare.comparison.compare`.
+        target, by: see :func:`simdist.reports.compare.comparison.compare`.
         trusted: the settings, as plain data, with which this process has trained the runs. Only then may their own
             models and classes be loaded, which a plan for one site needs.
         retime: the grid at which the user has just had the runs retimed, which takes precedence over stored retimings.

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import Diverged
-from simdist.results.progress import Progress
 from simdist.runs.observers import RunObserver
+from simdist.runs.progress import Progress
 from simdist.scenario import Scenario
 
 #: Patience as a fraction of the run's steps, and the minimum patience in steps.

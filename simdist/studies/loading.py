@@ -7,11 +7,11 @@ from pathlib import Path
 from simdist.errors import InputError
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
-from simdist.named_config import to_plain_data
-from simdist.results.io.tuning_file import QUICK_SUFFIX
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.loading import call_file_function, find_file_functions, is_study, load, override, read_data
 from simdist.scenario.validation_errors import validate_settings
+from simdist.settings.named_config import to_plain_data
+from simdist.storage.tuning_file import QUICK_SUFFIX
 from simdist.studies.settings import StudySettings
 from simdist.url_redaction import restore_data
 

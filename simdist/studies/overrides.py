@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.named_config import to_plain_data
 from simdist.runs.site_options import NO_SITES, SiteOptions
 from simdist.scenario import KINDS, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.validation_errors import validate_settings
+from simdist.settings.named_config import to_plain_data
 from simdist.studies.settings import StudySettings, TuningSettings
 
 _STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets", "rungs")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from simdist.errors import InputError, SimdistError
 from simdist.machine.tempdirs import locked_tempdir
-from simdist.results.io.schemas import read_steps, read_summary
 from simdist.runs import runner
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_runs
@@ -17,6 +16,7 @@ from simdist.runs.sweep.progress import format_time_left
 from simdist.runs.sweep.runner import Launcher, Point, make_sequential_launcher
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
+from simdist.storage.schemas import read_steps, read_summary
 from simdist.studies.budgets import count_trained_steps
 from simdist.studies.settings import StudySettings
 from simdist.studies.tuning import Candidate

@@ -21,28 +21,28 @@ from simdist.planner.one_site_run import is_wide_cast
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plans
 from simdist.planner.site_spans import carry_layout, read_spans
-from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
-from simdist.results.compare.grouping import NATIVE_CODECS, select_method_settings
-from simdist.results.compare.labels import join_labels, join_words, quote_label
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.compare.run_conditions import count_batches
-from simdist.results.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
-from simdist.results.compare.scaled_studies import ScaledFrom, describe_few_rounds, read_scaled_from
-from simdist.results.compare.token_multipliers import (
+from simdist.reports.compare.comparison import Comparison, compare
+from simdist.reports.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.real_size import RealSizeComparison
+from simdist.reports.compare.run_conditions import count_batches
+from simdist.reports.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
+from simdist.reports.compare.scaled_studies import ScaledFrom, describe_few_rounds, read_scaled_from
+from simdist.reports.compare.token_multipliers import (
     choose_reference,
     get_baseline,
     measure_token_multipliers,
 )
-from simdist.results.compare.warnings import list_caveats, list_compute_caveats
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.run_reader import Run
+from simdist.reports.compare.warnings import list_caveats, list_compute_caveats
 from simdist.runs.site_specs import parse_link
 from simdist.runs.sites import SiteLayout
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
-from simdist.units import format_count
+from simdist.settings.units import format_count
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.grouping import NATIVE_CODECS, select_method_settings
+from simdist.storage.labels import join_labels, join_words, quote_label
+from simdist.storage.run_reader import Run
 
 #: The settings that a method keeps at real size. The model and cluster supply the others.
 METHOD_KEYS = (*BASELINE, "clip_grad_norm", "clip_grad_scope", "privacy", "wire")

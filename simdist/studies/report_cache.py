@@ -13,19 +13,19 @@ from pydantic import ConfigDict, TypeAdapter
 
 from simdist.errors import InputError
 from simdist.planner.cache_entries import build_key, is_caching, parse_steps, read_entry, serialize_steps, write_entry
-from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.link_map import LinkMap, MethodTimes
-from simdist.results.compare.link_surface import Patch
-from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.run_reader import Run
-from simdist.results.summary_tables.utilization import UtilizationTable
+from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.link_map import LinkMap, MethodTimes
+from simdist.reports.compare.link_surface import Patch
+from simdist.reports.compare.real_size import RealSizeComparison
+from simdist.reports.simulation.one_site_plan import OneSitePlan
+from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
+from simdist.reports.summary_tables.utilization import UtilizationTable
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.inputs import names_outside_inputs, read_shown_config
-from simdist.runs.retime.one_site_plan import OneSitePlan
 from simdist.runs.retime.repeated_steps import RepeatedSteps
-from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.repetition import Repetition
+from simdist.storage.run_reader import Run
 
 T = TypeVar("T")
 

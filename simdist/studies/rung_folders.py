@@ -9,9 +9,9 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.folder_format import RUNGS_FOLDER, find_run_folders
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.schemas import read_yaml
-from simdist.results.io.tuning_file import read_tunings
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.schemas import read_yaml
+from simdist.storage.tuning_file import read_tunings
 from simdist.studies.loading import STUDY_FILE
 from simdist.studies.rungs import RungStudy
 from simdist.studies.settings import StudySettings

@@ -10,8 +10,6 @@ from itertools import combinations
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.named_config import to_plain_data
-from simdist.results.config_diff import canonical_json, flatten_config
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.builders import build_task
 from simdist.runs.sweep.naming import folder_name
@@ -19,6 +17,8 @@ from simdist.runs.sweep.runner import expand_sweep
 from simdist.runs.sweep.shared_starts import inspect_model
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.loading import override
+from simdist.settings.named_config import to_plain_data
+from simdist.storage.config_diff import canonical_json, flatten_config
 from simdist.studies.budgets import scale_to_budgets
 from simdist.studies.settings import StudySettings, TuningSettings
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from simdist.errors import InputError, SimdistError
 from simdist.machine.forked_call import start_forked
-from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.display_order import read_optional_yaml
-from simdist.results.compare.real_size import RealSizeComparison
+from simdist.reports.compare.comparison import Comparison, compare
+from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.scenario.real_size_settings import RealSizeSettings
 from simdist.scenario.validation_errors import validate_settings
+from simdist.storage.sweep_order import read_optional_yaml
 from simdist.studies.report_cache import SECOND_SIZE, load_or_compute
 
 if TYPE_CHECKING:

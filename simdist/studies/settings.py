@@ -8,12 +8,12 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from simdist.files.yaml_io import dump_yaml
-from simdist.named_config import to_plain_data
-from simdist.results.compare.scaled_studies import ScaledFrom
+from simdist.reports.compare.scaled_studies import ScaledFrom
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
+from simdist.settings.named_config import to_plain_data
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from simdist.errors import InputError, warn_caller
 from simdist.files.folder_format import check_folder, find_run_folders
-from simdist.results.io.output_folder import detect_folder_kind, is_vacant, keep_variant
-from simdist.results.io.run_reader import TUNING_FILE
-from simdist.results.io.schemas import SavedScenario, read_json, read_yaml
-from simdist.results.io.tuning_file import TuningFile
+from simdist.storage.output_folder import detect_folder_kind, is_vacant, keep_variant
+from simdist.storage.run_reader import TUNING_FILE
+from simdist.storage.schemas import SavedScenario, read_json, read_yaml
+from simdist.storage.tuning_file import TuningFile
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.tuning import Candidate, describe_mismatch, find_method
 

@@ -21,8 +21,6 @@ from simdist.errors import InputError, RunError
 from simdist.files.folder_format import RUNGS_FOLDER, find_run_folders
 from simdist.machine.parallel_calls import has_cluster
 from simdist.machine.signals import handle_signals
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import keep_stored_speeds
 from simdist.runs.retime.runner import retime_runs
@@ -43,6 +41,8 @@ from simdist.runs.sweep.runner import (
 from simdist.runs.sweep.speed_hint import suggest_faster_options
 from simdist.runs.user_code import watch_user_code
 from simdist.scenario import Scenario, Sweep
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.output_folder import claim_folder, is_vacant
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.early_stopping import DivergenceStopper
 from simdist.studies.loading import STUDY_FILE

@@ -19,12 +19,6 @@ from typing import Any
 
 from simdist.errors import InputError, RunError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
-from simdist.named_config import to_plain_data
-from simdist.results.config_diff import canonical_json, flatten_config, flatten_with_indices
-from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, keep_variant
-from simdist.results.io.recorder import write_json
-from simdist.results.io.schemas import read_json, read_steps, read_summary, read_yaml
-from simdist.results.io.tuning_file import TuningFile
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
@@ -35,6 +29,12 @@ from simdist.runs.sweep.shared_starts import inspect_model
 from simdist.runs.user_code import pin_user_code
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
+from simdist.settings.named_config import to_plain_data
+from simdist.storage.config_diff import canonical_json, flatten_config, flatten_with_indices
+from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, keep_variant
+from simdist.storage.recorder import write_json
+from simdist.storage.schemas import read_json, read_steps, read_summary, read_yaml
+from simdist.storage.tuning_file import TuningFile
 from simdist.studies.grid import TuningGrid
 from simdist.studies.search import CoordinateSearch, RunLosses, SearchResult, TuningTrial
 from simdist.studies.settings import Metric, TuningSettings

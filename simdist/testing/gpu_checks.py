@@ -24,8 +24,8 @@ from simdist.optim import OrthDion
 from simdist.runs import builders
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.settings.units import format_size, format_time
 from simdist.timing.compute.device_specs import devices
-from simdist.units import format_size, format_time
 
 #: The largest distance from the CPU's weights that rounding explains, relative to how far training has moved them.
 TOLERANCE = 0.01

@@ -15,11 +15,11 @@ from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError, RunError
 from simdist.optimizers import Rule
-from simdist.registry import reject_during_import
 from simdist.runs.user_state import back_up_components, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Schedule
+from simdist.settings.registry import reject_during_import
 from simdist.testing.invariants import CHECKS, ByteFormula, Case, NotApplicable
 from simdist.user_frames import describe_error
 

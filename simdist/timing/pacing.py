@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from simdist.communication.descriptors import StepOps
 from simdist.errors import InputError
+from simdist.settings.units import format_time
 from simdist.timing.lockstep_clock import LockstepClock
 from simdist.timing.step_time import StepSimulator
-from simdist.units import format_time
 
 #: A wait longer than this many seconds is announced, so that it does not look like a hang.
 _NOTICE_SECONDS = 10.0

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from simdist.errors import RunError, format_command
-from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.recorder import read_rows
-from simdist.results.io.run_reader import find_runs
-from simdist.results.io.schemas import Summary, read_json, read_yaml
+from simdist.storage.output_folder import detect_folder_kind
+from simdist.storage.recorder import read_rows
+from simdist.storage.run_reader import find_runs
+from simdist.storage.schemas import Summary, read_json, read_yaml
 from simdist.tracking.async_logger import AsyncLogger
 from simdist.tracking.tracker import build_run_metadata, chosen
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from simdist.results.formats.markdown import format_markdown_table
+from simdist.files.formats.markdown import format_markdown_table
 from simdist.tracking.tracker import RunMetadata, Tracker, trackers
 
 

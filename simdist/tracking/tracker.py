@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from simdist.errors import InputError, format_install_command
-from simdist.registry import Registry
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.step_columns import COLUMNS
+from simdist.settings.registry import Registry
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.output_folder import detect_folder_kind
+from simdist.storage.step_columns import COLUMNS
 from simdist.url_redaction import redact_data
 
 #: Default project name, for trackers that group runs into projects.

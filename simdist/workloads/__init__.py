@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from simdist.registry import export_lazily
+from simdist.settings.registry import export_lazily
 from simdist.workloads.partition import Partition
 from simdist.workloads.workload import ParamSpec, Role, Task, Unit, Workload, workloads
 

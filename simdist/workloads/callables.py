@@ -11,8 +11,8 @@ from pydantic import BeforeValidator
 from simdist.errors import InputError, trap_exit
 from simdist.files.import_trust import check_import_allowed
 from simdist.machine.default_device import preserve_default_device
-from simdist.registry import Registry, get_import_path, to_absolute_import_path
 from simdist.settings import Coerced
+from simdist.settings.registry import Registry, get_import_path, to_absolute_import_path
 from simdist.workloads.rng import seed_global_rngs
 
 

@@ -22,8 +22,8 @@ from simdist.errors import InputError
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.program.placement import UNSPLIT, Placement
-from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.settings.registry import Registry
 from simdist.workloads.expert_split import ExpertSplit
 from simdist.workloads.paging import Pager, make_placeholder
 from simdist.workloads.residual_stream import ResidualStream

@@ -14,8 +14,8 @@ import pytest
 import simdist
 from analysis.findings import collect, figures, recompute, retime, studies
 from analysis.findings.step_times import measure_methods
-from simdist.results.compare.best_method import build_target_map
-from simdist.results.compare.comparison import compare_runs
+from simdist.reports.compare.best_method import build_target_map
+from simdist.reports.compare.comparison import compare_runs
 from simdist.scenario.overrides import override
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.loading import apply_quick_overrides

@@ -19,7 +19,7 @@ import simdist
 from simdist.errors import InputError
 from simdist.files.sibling_imports import USER_MODULE_PREFIX
 from simdist.ray.runtime_env import PortableConfig
-from simdist.registry import register_notebook_definitions
+from simdist.settings.registry import register_notebook_definitions
 from tests.api.small import scenario
 from tests.runs.test_bad_runs import descendants
 
@@ -146,7 +146,7 @@ def test_cell_definitions_are_serialized_with_the_settings(
     """As to Ray's actors, whose main module is a file."""
     packed = PortableConfig.pack(of(cell(CELL)).to_dict())
     cell("", new=True, file=tmp_path / "worker.py")
-    monkeypatch.setattr("simdist.registry._arrived", {})
+    monkeypatch.setattr("simdist.settings.registry._arrived", {})
     with pytest.raises(InputError, match=r"'__main__:Descent'.*notebook"):
         simdist.Scenario.from_dict(packed.data)
     register_notebook_definitions(pickle.loads(packed.notebook_pickle))

@@ -22,7 +22,7 @@ from simdist import (
 from simdist.codecs import Codec, Noise, Payload
 from simdist.network import Star, Topology
 from simdist.optimizers import AdamW, OrthDion, Rule
-from simdist.units import Rate
+from simdist.settings.units import Rate
 from simdist.workloads import ByteGPT, ModuleWorkload
 
 

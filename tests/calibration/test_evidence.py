@@ -16,7 +16,7 @@ from simdist.calibration.ping_reader import Ping, parse_ping
 from simdist.calibration.result import Calibration
 from simdist.errors import InputError
 from simdist.files.iperf3_reader import Interval, Process, Transfer, parse_iperf3
-from simdist.units import parse_rate, parse_size
+from simdist.settings.units import parse_rate, parse_size
 from tests.calibration.test_link_readers import MACOS, read
 
 

@@ -21,7 +21,7 @@ from simdist.calibration.result import build_topology
 from simdist.errors import InputError
 from simdist.files.iperf3_reader import Transfer
 from simdist.scenario.network_file import read_network_file
-from simdist.units import parse_rate, parse_size, parse_time
+from simdist.settings.units import parse_rate, parse_size, parse_time
 from tests.runs.resumed_runs import Call, call
 
 __all__ = ["call"]  # a fixture

@@ -11,14 +11,14 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.files.yaml_io import dump_yaml
 from simdist.launcher.driver import execution
 from simdist.launcher.protocol import Outcome, StepRecord
-from simdist.results.io.run_reader import find_runs
-from simdist.results.reporting.html_report import build_report_data
-from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
+from simdist.reports.page.html_report import build_report_data
+from simdist.reports.simulation.required_bandwidth import tabulate_utilization
+from simdist.reports.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.runs.replay import bottleneck_search
 from simdist.runs.retime.inputs import read_timing_config
-from simdist.runs.retime.required_bandwidth import tabulate_utilization
 from simdist.runs.retime.run_bottleneck import find_run_bottleneck
 from simdist.scenario.overrides import override
+from simdist.storage.run_reader import find_runs
 from simdist.studies.comparison import build_comparison
 from tests.runs.resumed_runs import call
 

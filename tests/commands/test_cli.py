@@ -20,12 +20,12 @@ from simdist.errors import InputError, RunError
 from simdist.files.yaml_io import parse_yaml
 from simdist.network import topologies
 from simdist.optimizers import AdamW, OrthDion, optimizers
-from simdist.results.numerics import NUMERICS_REVISION
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.sweep import runner
 from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
+from simdist.storage.numerics import NUMERICS_REVISION
 
 Call = Callable[..., tuple[int, str, str]]
 

@@ -18,9 +18,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.results.io.run_reader import read_run
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import report_quickly
 from tests.scenario.test_bad_input import Call
 from tests.scenario.test_bad_input import call as call

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from simdist.commands.init_command import METHODS, TEMPLATES
-from simdist.registry import load_file
 from simdist.runs.sweep.runner import expand_sweep
+from simdist.settings.registry import load_file
 from simdist.testing import check_method
 from tests.pages.blocks import blocks_of
 from tests.runs.resumed_runs import call

@@ -19,14 +19,14 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp
 from simdist.errors import InputError, RunError
 from simdist.launcher.driver import execution
 from simdist.launcher.protocol import Heartbeat, Outcome, ScriptSpec, StepRecord
-from simdist.results.compare.comparison import compare
-from simdist.results.compare.grouping import label_runs
-from simdist.results.compare.loss_metrics import loss_curve
-from simdist.results.io.recorder import read_rows
-from simdist.results.io.run_reader import read_run
-from simdist.results.live_status import read_run_statuses, write_progress
-from simdist.results.reporting.explorer_data import build_explorer_data
-from simdist.runs.retime import required_bandwidth
+from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.loss_metrics import loss_curve
+from simdist.reports.page.explorer_data import build_explorer_data
+from simdist.reports.simulation import required_bandwidth
+from simdist.storage.grouping import label_runs
+from simdist.storage.live_status import read_run_statuses, write_progress
+from simdist.storage.recorder import read_rows
+from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import Call, call
 
 __all__ = ["call"]

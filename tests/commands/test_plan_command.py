@@ -21,9 +21,9 @@ from simdist.parallelism.memory_model import MemorySnapshot
 from simdist.planner.core import RunEstimate, plan
 from simdist.planner.memory import SAFETY_MARGIN, resolve_compute_dtype
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.results.io.recorder import read_rows
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario, override
+from simdist.storage.recorder import read_rows
 
 Call = Callable[..., tuple[int, str]]
 SMALL = {

@@ -18,7 +18,7 @@ from simdist.planner.recording_cache import find_recording_key
 from simdist.planner.step_range import could_tie
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.sites import SiteLayout
-from simdist.units import format_time
+from simdist.settings.units import format_time
 
 SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 64}
 METHODS = {

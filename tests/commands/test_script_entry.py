@@ -11,12 +11,12 @@ import pytest
 
 from simdist.commands import script_entry
 from simdist.errors import InputError
-from simdist.results.io.run_reader import read_run
 from simdist.scenario.loading import override
+from simdist.settings.units import parse_size
+from simdist.storage.run_reader import read_run
 from simdist.studies.loading import load_study
 from simdist.studies.overrides import override_study
-from simdist.units import parse_size
-from tests.results.reporting.repeated_reports import share_one_site_plans
+from tests.reports.page.repeated_reports import share_one_site_plans
 from tests.runs.resumed_runs import call, keep_figures, report_quickly
 
 __all__ = ["call"]  # a fixture

@@ -15,8 +15,8 @@ from simdist.aggregation import compressions
 from simdist.codecs import codecs
 from simdist.network import topologies
 from simdist.optimizers import optimizers
-from simdist.registry import get_import_path
 from simdist.schedules import schedules
+from simdist.settings.registry import get_import_path
 from simdist.workloads import workloads
 
 #: libraries that a one-step run on one machine has no use for
@@ -48,8 +48,8 @@ OPTIONAL = (
     "simdist.runs.privacy",
     "simdist.runs.privacy_accounting",
     "simdist.schedules.decentralized",
-    "simdist.results.compare",
-    "simdist.results.summary_tables",
+    "simdist.reports.compare",
+    "simdist.reports.summary_tables",
     "simdist.studies",
 )
 

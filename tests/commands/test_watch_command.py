@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from simdist.commands import watch_command
-from simdist.results.live_status import write_progress
+from simdist.storage.live_status import write_progress
 from tests.runs.resumed_runs import Call
 from tests.runs.resumed_runs import call as call
 

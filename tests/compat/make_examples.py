@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 import simdist
-from simdist.registry import load_file
+from simdist.settings.registry import load_file
 
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
 #: ``@Name`` stands for a class of the copy. Without noise, losses do not depend on how a release draws batches.

@@ -237,7 +237,7 @@ def anonymize(file, scratch):
     environment = json.loads(file.read_text())
     scenario = file.with_name("scenario.yaml")
     if scratch in (text := scenario.read_text()):  # a launch stores its working directory
-        from simdist.results.io.schemas import hash_scenario, read_yaml
+        from simdist.storage.schemas import hash_scenario, read_yaml
 
         scenario.write_text(text.replace(scratch, "."))
         environment["scenario_sha256"] = hash_scenario(read_yaml(scenario))

@@ -190,7 +190,7 @@ def clean_folder(folder):
 @contextmanager
 def interrupt_after(step):
     """Press Ctrl-C once the run inside this block has recorded ``step``."""
-    from simdist.results.recorder import Recorder  # its path in the releases
+    from simdist.storage.recorder import Recorder
 
     record_step = Recorder.step
 

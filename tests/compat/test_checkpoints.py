@@ -11,9 +11,9 @@ import simdist
 from simdist import Scenario
 from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
-from simdist.results.io.checkpoints import PADDED_FORMAT
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
+from simdist.storage.checkpoints import PADDED_FORMAT
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
 from tests.compat.make_interrupted import BASE, CASES, CONTINUED_RUNS, INTERRUPT_AT

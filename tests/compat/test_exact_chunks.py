@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 import simdist
-from simdist.results.io.run_reader import read_run
+from simdist.storage.run_reader import read_run
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import LARGE
 from tests.compat.test_checkpoints import copy_run, read_json

@@ -11,8 +11,8 @@ import torch
 
 from simdist.errors import InputError
 from simdist.program import MeshShape
-from simdist.registry import load_file
 from simdist.schedules.decentralized.gossip import GossipProgram
+from simdist.settings.registry import load_file
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_examples import EXAMPLES, locate_copy, measure
 from tests.compat.test_public_api import DOCUMENTED, ROOT
@@ -55,8 +55,8 @@ def test_offers_and_internal_imports_are_recognized():
     text = "Subclass it, as [X](../simdist/x.py) does.\n\n[`y.py`](../simdist/y.py) has the formulas."
     assert find_examples("federated.md", text) == {"simdist/x.py"}
     assert find_examples("write_a_method.md", text) == {"simdist/x.py", "simdist/y.py"}
-    source = "import simdist, simdist.units\nfrom simdist.optimizers import Rule, stacks"
-    assert find_undocumented_imports(source) == {("simdist.units", ""), ("simdist.optimizers", "stacks")}
+    source = "import simdist, simdist.settings.units\nfrom simdist.optimizers import Rule, stacks"
+    assert find_undocumented_imports(source) == {("simdist.settings.units", ""), ("simdist.optimizers", "stacks")}
 
 
 def test_offered_examples_use_the_api_and_have_a_copy():

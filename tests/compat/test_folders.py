@@ -12,11 +12,11 @@ import pytest
 import simdist
 from simdist.files.folder_format import FORMAT_VERSION, infer_format
 from simdist.files.yaml_io import parse_yaml
-from simdist.results.compare.comparison import compare
-from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
-from simdist.results.reporting.headline import state_conclusion
+from simdist.reports.compare.comparison import compare
+from simdist.reports.page.headline import state_conclusion
 from simdist.runs.reruns import keep_stored_speeds
 from simdist.scenario.overrides import override
+from simdist.storage.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from simdist.registry import load_file
+from simdist.settings.registry import load_file
 from tests.compat.archives import locate_fixtures
 from tests.optim.torchrun import run_torchrun
 

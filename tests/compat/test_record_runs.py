@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
-from simdist.results.io.schemas import read_yaml
+from simdist.storage.schemas import read_yaml
 from tests.compat.test_checkpoints import copy_run
 from tests.workloads.test_records import PAIR, TEMPLATE, TURNS, read, write
 

@@ -20,7 +20,7 @@ from tests.compat.archives import FIXTURES
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, MODELS, RESOLVED_DIFFERENTLY
 from tests.compat.test_checkpoints import assert_original_losses, read_json
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.results.numerics.NumericsWarning")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")]
 
 FOLDER_RUNS = [
     *(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY),

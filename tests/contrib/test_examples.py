@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import simdist
-from simdist.registry import load_file
 from simdist.scenario.overrides import override
+from simdist.settings.registry import load_file
 from tests.contrib.problems import assert_close, make_job, pose, tensor, train
 
 

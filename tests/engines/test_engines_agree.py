@@ -15,10 +15,10 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.engines.lockstep import StepOutcome
 from simdist.optimizers import optimizers
-from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
+from simdist.storage.recorder import params_sha256
 from tests.engines.needs import NEEDS
 
 TOLERANCE = {"float64": 1e-9, "float32": 2e-4}

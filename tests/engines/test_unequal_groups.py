@@ -16,8 +16,8 @@ from simdist.engines.step_reports import StepAssembler, StepReporter
 from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError
 from simdist.program import MeshShape, together
-from simdist.results.io.operation_log import ProgramFile
-from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.storage.operation_log import ProgramFile
+from simdist.storage.step_columns import TIME_COLUMNS
 from tests.engines.test_block_collectives import OPS, own, run_alone, run_blocks
 from tests.runs.recipes import make_scenario
 from tests.schedules.test_invariants import assert_same_run

@@ -14,9 +14,9 @@ from simdist.errors import InputError
 from simdist.planner.core import plan
 from simdist.program import MeshShape
 from simdist.program.program import Program
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.scenario import Scenario
 from simdist.scenario.launch_settings import configure_launch
+from simdist.storage.step_columns import TIME_COLUMNS
 from tests.schedules.test_invariants import DEVICE, assert_same_run
 
 RANKS, STEPS = 3, 3

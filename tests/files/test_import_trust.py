@@ -17,10 +17,10 @@ import pytest
 from simdist.commands.check_command import check_command
 from simdist.files.import_trust import block_bundled_imports
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.registry import Registry
-from simdist.results.io.schemas import hash_scenario
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.settings.registry import Registry
+from simdist.storage.schemas import hash_scenario
 from tests.runs.resumed_runs import report_quickly
 from tests.scenario.test_bad_input import Call
 from tests.scenario.test_bad_input import call as call

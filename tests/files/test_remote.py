@@ -16,7 +16,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from simdist.errors import InputError, RunError, format_command
 from simdist.files.remote import INDEX_FILE, OWNER_FILE, claim_url, is_url, list_local_files, pull, push, push_file
-from simdist.results.io.staging import open_output, open_results
+from simdist.storage.staging import open_output, open_results
 
 
 class Journal(MemoryFileSystem):

@@ -19,10 +19,10 @@ from simdist.network.traces.columns import parse_heading
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.reader import read_trace_file
 from simdist.scenario.loading import read_data
+from simdist.settings.units import parse_rate, parse_size, parse_time
 from simdist.studies.loading import load_study
 from simdist.timing.compute import stragglers
 from simdist.timing.compute.profiles import read_profile
-from simdist.units import parse_rate, parse_size, parse_time
 from simdist.workloads.data.corpus import load_corpus
 from simdist.workloads.data.corpus_files import read_corpus_files
 

@@ -8,11 +8,11 @@ from types import ModuleType
 import pytest
 
 import simdist
-from simdist import registry
 from simdist.aggregation.compression import compressions
 from simdist.errors import InputError
 from simdist.files.import_trust import UntrustedCodeError, block_bundled_imports, check_import_allowed
 from simdist.runs import code_hash
+from simdist.settings import registry
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture

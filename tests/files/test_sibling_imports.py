@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from simdist.errors import InputError
-from simdist.registry import load_file
 from simdist.scenario.loading import load_scenario
+from simdist.settings.registry import load_file
 from simdist.workloads.callables import import_path_of, resolve_callable
 
 
@@ -96,7 +96,7 @@ import sys
 from pathlib import Path
 
 from simdist.files import sibling_imports
-from simdist.registry import load_file
+from simdist.settings.registry import load_file
 
 def count_hooks():
     return sum(type(finder).__module__ == sibling_imports.__name__ for finder in sys.meta_path)

@@ -18,11 +18,11 @@ from simdist.api.results import Run
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
-from simdist.results.io.operation_log import read_program
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.storage.operation_log import read_program
 from tests.launcher import call_table, gloo_script
 from tests.warm_python import WARM_PYTHON
 

@@ -5,7 +5,7 @@ import pytest
 import simdist
 from simdist.communication.descriptors import ComputeOp
 from simdist.launcher.driver.caveats import describe_caveats
-from simdist.results.io.operation_log import read_program
+from simdist.storage.operation_log import read_program
 from tests.launcher.scripts import device_groups
 from tests.launcher.scripts.device_groups import MODEL_BYTES, WRAPPERS
 from tests.launcher.test_scripts import sum_bytes

@@ -5,7 +5,7 @@ import re
 import pytest
 
 import simdist
-from simdist.results.io.operation_log import read_program
+from simdist.storage.operation_log import read_program
 from tests.launcher.scripts import long_loops
 from tests.launcher.test_shapes_only import list_operations
 

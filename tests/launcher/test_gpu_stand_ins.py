@@ -21,9 +21,9 @@ from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.nvidia_smi import answer_command
 from simdist.launcher.protocol import ScriptSpec, StepRecord
 from simdist.launcher.rank.cuda_identity import GPU_PROPERTIES
-from simdist.results.steady_steps import SteadySteps
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
+from simdist.storage.steady_steps import SteadySteps
 from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.settings import ComputeSettings
 

@@ -11,7 +11,7 @@ import pytest
 import simdist
 from simdist.commands.cli import app
 from simdist.errors import InputError, ProgramError
-from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.storage.step_columns import TIME_COLUMNS
 
 pytestmark = pytest.mark.usefixtures("warm_host")
 

@@ -8,8 +8,8 @@ import simdist
 from simdist.communication.descriptors import CollectiveOp, SendOp
 from simdist.errors import InputError
 from simdist.launcher.driver.one_site import _check_data_parallel, simulate_one_site
-from simdist.results.io.run_reader import read_run
 from simdist.runs.retime.inputs import read_timing_config
+from simdist.storage.run_reader import read_run
 from simdist.studies.comparison import build_comparison
 from tests.launcher.scripts import validated_ddp
 from tests.runs.resumed_runs import call

@@ -9,9 +9,9 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.errors import InputError
 from simdist.launcher.driver import execution
 from simdist.launcher.protocol import DeviceMemory, Outcome, ShapeReport, StepRecord
-from simdist.results.compare.comparison import compare
-from simdist.results.io.run_reader import read_run
-from simdist.results.reporting.headline import state_conclusion
+from simdist.reports.compare.comparison import compare
+from simdist.reports.page.headline import state_conclusion
+from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]

@@ -10,8 +10,8 @@ import pytest
 import simdist
 from simdist.commands.cli import app
 from simdist.errors import InputError, ProgramError
-from simdist.results.io.operation_log import read_program
-from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.storage.operation_log import read_program
+from simdist.storage.step_columns import TIME_COLUMNS
 
 pytestmark = pytest.mark.usefixtures("warm_host")
 

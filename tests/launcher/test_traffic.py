@@ -7,8 +7,8 @@ from simdist.commands.launch_command import describe_launch
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import PassOperators
 from simdist.launcher.driver.caveats import find_launch_range
-from simdist.results.io.operation_log import read_program
 from simdist.scenario.launch_settings import LaunchSettings
+from simdist.storage.operation_log import read_program
 from simdist.timing.compute.operator_model import EAGER_HOST_SECONDS
 from simdist.timing.compute.settings import ComputeSettings
 from tests.launcher.scripts import traffic

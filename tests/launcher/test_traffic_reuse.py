@@ -3,7 +3,7 @@
 import pytest
 
 import simdist
-from simdist.results.io.operation_log import read_program
+from simdist.storage.operation_log import read_program
 from tests.launcher.scripts import repeating
 from tests.launcher.scripts.repeating import ODD_STEP, STEPS
 

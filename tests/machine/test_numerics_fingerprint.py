@@ -23,9 +23,9 @@ from simdist.machine.numerics_fingerprint import (
     get_versions,
     merge_fingerprints,
 )
-from simdist.results.io.environment import latest_fingerprint, record_nodes
 from simdist.runs.builders import resolve_num_threads
 from simdist.scenario import Scenario
+from simdist.storage.environment import latest_fingerprint, record_nodes
 from tests.processors import OLD, begin, printed
 from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, rows, summary, whole
 

@@ -19,7 +19,7 @@ from simdist.runs.builders import build_job, load_task
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.network_file import read_network_file
 from simdist.scenario.overrides import override
-from simdist.units import parse_rate, parse_time
+from simdist.settings.units import parse_rate, parse_time
 from tests.measurement.jobs import scenario
 
 ISLANDS = {"topology": "two-level", "island_size": 2, "island_bandwidth": 5e9, "island_latency": 4e-5}

@@ -5,8 +5,8 @@ import pytest
 from simdist.commands.retime_command import retime_command
 from simdist.planner.retiming import find_one_way_latency
 from simdist.planner.setup_text import describe_network
-from simdist.results.compare.stored_latency import describe_stored_latency
-from tests.results.reporting.planned_runs import plan_run
+from simdist.storage.stored_latency import describe_stored_latency
+from tests.reports.page.planned_runs import plan_run
 
 
 @pytest.mark.parametrize(

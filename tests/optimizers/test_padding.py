@@ -8,10 +8,10 @@ from simdist.commands.plan_summary import describe_factor_padding
 from simdist.communication.descriptors import ComputeOp
 from simdist.optimizers import MeshShape
 from simdist.planner.core import plan
-from simdist.results.compare.warnings import list_warnings
-from simdist.results.io.run_reader import read_run
-from simdist.results.numerics import list_corrections
+from simdist.reports.compare.warnings import list_warnings
 from simdist.scenario.overrides import override
+from simdist.storage.numerics import list_corrections
+from simdist.storage.run_reader import read_run
 from tests.optimizers.catalogue import CASES
 from tests.runs.resumed_runs import call
 

@@ -23,8 +23,8 @@ from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Axis, Label
 from simdist.program.requests import AllToAll
 from simdist.program.transfer_labels import Owners
-from simdist.results.io.checkpoints import FORMAT, PADDED_FORMAT
 from simdist.runs.builders import build_job, build_program, build_task, build_wiring
+from simdist.storage.checkpoints import FORMAT, PADDED_FORMAT
 from tests.compat.test_checkpoints import copy_run
 from tests.engines.threads import Threads
 from tests.optimizers.harness import Parameter

@@ -24,7 +24,6 @@ from simdist.commands.cli import app
 from simdist.commands.init_command import METHOD_FILE
 from simdist.commands.shell_completion import scenario_keys
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.registry import load_file
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
@@ -33,6 +32,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.launch_settings import configure_launch
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
+from simdist.settings.registry import load_file
 from tests.pages.blocks import (
     BLOCKS,
     FINE_TUNING,

@@ -13,10 +13,10 @@ from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.program.state_serialization import DynamicState
-from simdist.results.io.checkpoints import Checkpoint
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.resharding import reshard_checkpoint
 from simdist.scenario import Scenario
+from simdist.storage.checkpoints import Checkpoint
 from tests.aggregation.catalogue import CATALOGUE
 from tests.models.catalogue import MODELS
 from tests.optimizers.catalogue import CASES

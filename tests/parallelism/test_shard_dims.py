@@ -7,10 +7,10 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.io.checkpoints import Checkpoint
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.resharding import needs_resharding, reshard_checkpoint
 from simdist.scenario import Scenario
+from simdist.storage.checkpoints import Checkpoint
 
 ADAMW, MUON = {"name": "adamw", "lr": 0.01}, {"name": "muon", "lr": 0.01}
 DION = {"name": "orth_dion", "lr": 0.01, "rank": 2}

@@ -15,12 +15,12 @@ from simdist.parallelism.layout import Layout
 from simdist.parallelism.streaming import UnitStream
 from simdist.program import together
 from simdist.program.program import ProgramWrapper
-from simdist.results.io.recorder import params_sha256
 from simdist.runs import streaming_choice
 from simdist.runs.builders import build_job, build_program, build_task, build_wiring
 from simdist.runs.streaming_choice import enable_streaming, explain_whole_model
 from simdist.runs.user_state import get_store_name, preserve_user_state
 from simdist.scenario import Scenario
+from simdist.storage.recorder import params_sha256
 from simdist.workloads.paging import StreamingError
 from tests.parallelism import streamed_models
 from tests.schedules.test_invariants import CASES as SCHEDULES

@@ -19,8 +19,8 @@ from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.real_size import compare_plans
 from simdist.planner.reversals import find_tf32_reversal
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.figures import style
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.figures import style
 from simdist.runs.sites import SiteLayout
 
 SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 256}

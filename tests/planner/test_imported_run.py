@@ -9,10 +9,10 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.results.figures.comparison import draw_all
-from simdist.results.reporting.html_report import build_tables
-from simdist.runs.retime.alignment import DEFAULT_BANDWIDTHS
+from simdist.reports.compare.loss_metrics import time_to_loss
+from simdist.reports.figures.comparison import draw_all
+from simdist.reports.page.html_report import build_tables
+from simdist.reports.simulation.alignment import DEFAULT_BANDWIDTHS
 from simdist.studies.comparison import build_comparison
 from tests.runs import resumed_runs
 from tests.schedules.test_invariants import DECODER, configure

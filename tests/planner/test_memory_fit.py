@@ -13,7 +13,7 @@ from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.memory_fit import fit_memory
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.remedies import find_remedy
-from simdist.results.figures.utilization import plot_utilization
+from simdist.reports.figures.utilization import plot_utilization
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 

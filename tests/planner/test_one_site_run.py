@@ -7,10 +7,10 @@ import simdist
 from simdist.errors import InputError
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.one_site_run import is_exact, plan_one_site
-from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.results.figures.time_vs_bandwidth import plot_time_vs_bandwidth
-from simdist.results.reporting.experiment_summary import describe_experiment
-from simdist.results.reporting.headline import build_headline_table, state_conclusion
+from simdist.reports.compare.loss_metrics import time_to_loss
+from simdist.reports.figures.time_vs_bandwidth import plot_time_vs_bandwidth
+from simdist.reports.page.experiment_summary import describe_experiment
+from simdist.reports.page.headline import build_headline_table, state_conclusion
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.studies.comparison import build_comparison

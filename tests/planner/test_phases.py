@@ -7,8 +7,8 @@ import pytest
 from simdist.planner.steps import find_passes, split_phases
 from simdist.planner.whole_run import _choose_repetition
 from simdist.program.step_pattern import StepPattern
-from simdist.results.io.repetition import Repetition
 from simdist.runs.replay.recording import OpSpan
+from simdist.storage.repetition import Repetition
 
 #: Two micro-batches, as (wave, purpose, begin, end).
 SPANS = [

@@ -11,7 +11,7 @@ from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES, list_candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import compare_plans
-from simdist.results.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier_band import TokenMultiplier
 
 SMALL = {"workload.depth": 1, "workload.context": 64, "mesh.replicas": 2, "mesh.shards": 2}
 SITES = {"network": {"topology": "sites", "site_size": 2}}

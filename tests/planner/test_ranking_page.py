@@ -17,7 +17,7 @@ from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scal
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
-from tests.results.reporting.test_browser import page
+from tests.reports.page.test_browser import page
 
 __all__ = ["page"]  # a fixture
 

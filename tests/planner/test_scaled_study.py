@@ -15,10 +15,10 @@ from simdist.planner.core import plan
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.scaled_study import BYTES_TOLERANCE, STEPS, build_scaled_study
 from simdist.planner.site_spans import measure_spans
-from simdist.results.compare.comparison import compare
-from simdist.results.compare.scaled_studies import describe_few_rounds, read_scaled_from
-from simdist.results.compare.token_multipliers import choose_reference
-from simdist.results.reporting.headline import state_conclusion
+from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.scaled_studies import describe_few_rounds, read_scaled_from
+from simdist.reports.compare.token_multipliers import choose_reference
+from simdist.reports.page.headline import state_conclusion
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario

@@ -5,7 +5,7 @@ import pytest
 import simdist
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.site_spans import carry_layout, measure_spans, read_spans
-from simdist.results.compare.carried_over import CarriedOver, Layout, TrainingScale
+from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout

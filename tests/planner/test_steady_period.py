@@ -15,7 +15,7 @@ from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.recording_cache import find_recording_key
 from simdist.program import StepPattern
 from simdist.scenario.overrides import override
-from simdist.units import SECONDS_PER_DAY
+from simdist.settings.units import SECONDS_PER_DAY
 from tests.aggregation.catalogue import CATALOGUE
 from tests.optimizers.catalogue import CASES as OPTIMIZERS
 from tests.schedules.test_invariants import MATRIX, MODEL, STAGED, TIMELESS, configure

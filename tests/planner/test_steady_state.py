@@ -14,7 +14,7 @@ from simdist.planner.cache_entries import parse_steps, serialize_steps
 from simdist.planner.core import plan
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import StudiedRun, compare_plans
-from simdist.results.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.runs.replay import mean_period
 from simdist.runs.replay.core import replay
 from simdist.runs.replay.events import EventSteps

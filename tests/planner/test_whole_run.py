@@ -8,9 +8,9 @@ from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.planner.core import build_meta_task, plan
 from simdist.planner.whole_run import plan_whole_run
-from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.retime.required_bandwidth import search_bandwidths, skip_linear_ranges
+from simdist.reports.simulation.required_bandwidth import search_bandwidths, skip_linear_ranges
 from simdist.scenario.overrides import override
+from simdist.storage.step_columns import TIME_COLUMNS
 from tests.aggregation.catalogue import CATALOGUE
 from tests.optimizers.catalogue import CASES as OPTIMIZERS
 from tests.schedules.test_invariants import DEVICE, TIMELESS, configure

@@ -9,9 +9,9 @@ from scipy.stats import norm
 import simdist
 from simdist.errors import SimdistError
 from simdist.parallelism.privacy.sampling import PoissonSampler
-from simdist.results.progress import print_summary
 from simdist.runs import privacy_accounting
 from simdist.runs.privacy_accounting import compute_epsilon, find_obstacle, summarize_privacy
+from simdist.runs.progress import print_summary
 from simdist.schedules.every_step import EveryStep
 from simdist.schedules.federated.fedspeed import FedSpeed
 from tests.privacy.models import EXAMPLES, configure, describe_module, make_job

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simdist.results.numerics import list_corrections
+from simdist.storage.numerics import list_corrections
 from tests.runs.test_wire_schedule import (
     HIDDEN,
     MATRICES,

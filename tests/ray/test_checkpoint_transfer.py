@@ -20,9 +20,9 @@ from simdist.files.remote_parts import RemoteFolder, RemoteParts
 from simdist.ray import checkpoint_transfer, file_transfer
 from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 from simdist.ray.shared_folder import is_shared, mark_folder
-from simdist.results.io.checkpoints import CheckpointManager, RunHistory
-from simdist.results.io.operation_log import ProgramFile
-from simdist.results.io.staging import open_output, open_results
+from simdist.storage.checkpoints import CheckpointManager, RunHistory
+from simdist.storage.operation_log import ProgramFile
+from simdist.storage.staging import open_output, open_results
 
 CHUNK_BYTES = 1500
 SHARED = torch.arange(1000.0)
@@ -167,7 +167,7 @@ def test_a_checkpoint_whose_manifest_cannot_be_uploaded_is_made_whole_locally(tm
     with open_output(tmp_path.as_uri(), "run") as place:
         begin_run(place)
         assert not save(place, group, 1).is_local(1)
-        with mock.patch("simdist.results.io.staging.push", side_effect=RunError("expired")):
+        with mock.patch("simdist.storage.staging.push", side_effect=RunError("expired")):
             assert save(place, group, 2).is_local(2)
         assert [path.parent.name for path in tmp_path.rglob("manifest.json")] == ["step-00000001"]
     assert [path.parent.name for path in tmp_path.rglob("manifest.json")] == ["step-00000002"]

@@ -19,12 +19,12 @@ from simdist.ray import placement as ray_places
 from simdist.ray import runtime_env as ray_shipping
 from simdist.ray.cluster import connect, count_cores, disconnect, keep_connected
 from simdist.ray.placement import largest_cpu_share, warn_if_crowded
-from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.runner import run
 from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.runner import run_sweep
 from simdist.scenario import Scenario, Sweep
+from simdist.storage.recorder import params_sha256
 from tests.ray.several_nodes import cluster_of
 
 #: a workload in the user's file that reads the user's data
@@ -151,7 +151,7 @@ def test_nodes_import_the_uploaded_simdist(project: Path, address: str) -> None:
     (project / "results").symlink_to(project.parent)
     connect(address, 1)
     try:
-        found = ray.get(ray.remote(lambda: __import__("simdist.results.io.atomic").results.io.atomic.__file__).remote())
+        found = ray.get(ray.remote(lambda: __import__("simdist.storage.atomic").results.io.atomic.__file__).remote())
         assert "/runtime_resources/py_modules_files/" in found
     finally:
         disconnect()

@@ -28,10 +28,10 @@ from simdist.program.program import Program
 from simdist.ray import embedded as ray_embedded
 from simdist.ray.cluster import normalize_address
 from simdist.ray.engine import BlockActor, RayEngine, StackingMode
-from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.storage.recorder import params_sha256
 from tests.engines.asked import Asked, wired
 from tests.engines.needs import NEEDS
 from tests.ray import shared

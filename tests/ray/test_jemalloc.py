@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from simdist.ray import jemalloc
-from simdist.results.io.recorder import params_sha256
 from simdist.runs import builders
+from simdist.storage.recorder import params_sha256
 from tests.parallelism.test_streaming import make_scenario, train
 from tests.ray.several_nodes import cluster_of
 

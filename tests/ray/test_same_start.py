@@ -174,7 +174,7 @@ def test_a_study_on_the_cluster_builds_and_retimes_nothing_on_the_driver(address
 
     monkeypatch.setattr(builders, "build_workload", build_shapes)
     monkeypatch.setattr("simdist.runs.retime.runner.load_recorded_run", None)
-    monkeypatch.setattr("simdist.runs.retime.alternatives.RunSimulator", None)
+    monkeypatch.setattr("simdist.reports.simulation.alternatives.RunSimulator", None)
     found = study_command(study, Path("runs/there"), SweepOptions(None, address, (), True, False))
     assert "warning" not in capsys.readouterr().err
     assert found["methods"]

@@ -14,10 +14,10 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.compare import target_stops
-from simdist.results.figures.comparison import draw_all
-from simdist.results.reporting import html_report as reports
-from simdist.runs.retime import required_bandwidth
+from simdist.reports.compare import target_stops
+from simdist.reports.figures.comparison import draw_all
+from simdist.reports.page import html_report as reports
+from simdist.reports.simulation import required_bandwidth
 from tests.engines.test_checkpoint_state import scenario
 
 STEPS = 7

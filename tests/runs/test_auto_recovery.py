@@ -75,7 +75,7 @@ TORN = """
 import os, signal, sys
 from collections import Counter
 from simdist.commands import cli
-from simdist.results.io import checkpoints
+from simdist.storage import checkpoints
 
 last_step = int(sys.argv.pop(1))
 fraction = float(sys.argv.pop(1))

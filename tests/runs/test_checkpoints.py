@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.io.output_folder import lock_folder
 from simdist.runs.runner import run
+from simdist.storage.output_folder import lock_folder
 from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, rows, same_run, summary, whole
 

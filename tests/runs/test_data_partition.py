@@ -11,8 +11,8 @@ from torch import nn
 
 from simdist import Scenario
 from simdist.errors import InputError
-from simdist.results.compare.comparison import compare
-from simdist.results.reporting.html_report import write_report
+from simdist.reports.compare.comparison import compare
+from simdist.reports.page.html_report import write_report
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.resume import resume
 from simdist.runs.runner import run
@@ -170,8 +170,8 @@ def test_drift_under_diloco_grows_with_heterogeneity(tmp_path):
 
 @pytest.mark.slow
 def test_the_report_shows_shards_and_drift_with_labels_as_text(tmp_path, monkeypatch):
-    from simdist.results.figures.comparison import FIGURE_BUILDERS
-    from simdist.results.reporting import html_report
+    from simdist.reports.figures.comparison import FIGURE_BUILDERS
+    from simdist.reports.page import html_report
 
     folder = run(make_scenario(schedule={"name": "diloco", "every": 2}), tmp_path / "run", False)
     comparison = compare([folder])

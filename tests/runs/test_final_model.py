@@ -10,8 +10,8 @@ from torch.utils.data import TensorDataset
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.io.staging import open_results
 from simdist.scenario.overrides import override
+from simdist.storage.staging import open_results
 from simdist.workloads import ModuleWorkload
 from tests.runs.resumed_runs import call
 

@@ -18,10 +18,10 @@ from torch.nn.parameter import is_lazy
 import simdist
 from simdist import Scenario
 from simdist.errors import InputError, RunError
-from simdist.registry import load_file
 from simdist.runs.builders import build_task
 from simdist.runs.input_consistency import DriverInputs
 from simdist.scenario.overrides import override
+from simdist.settings.registry import load_file
 from simdist.testing import check_method
 from simdist.workloads import Task
 from simdist.workloads.module_adapter.meta_module import ModuleShapes

@@ -11,9 +11,9 @@ import rich.style  # noqa: F401 - draws a number when it is imported
 import torch
 
 from simdist.codecs import codec_named
-from simdist.results.io.recorder import params_sha256
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
+from simdist.storage.recorder import params_sha256
 from tests.aggregation.catalogue import CATALOGUE as COMPRESSIONS
 from tests.codecs.catalogue import CATALOGUE as CODECS
 from tests.codecs.noises import seeded, spread

@@ -11,8 +11,8 @@ import pytest
 from simdist import Scenario
 from simdist.errors import InputError
 from simdist.ray import runtime_env
-from simdist.results.io.output_folder import claim_folder
 from simdist.runs.input_consistency import DriverInputs
+from simdist.storage.output_folder import claim_folder
 
 
 def test_an_edited_module_is_named_until_it_is_reloaded(tmp_path, monkeypatch, capsys, request):

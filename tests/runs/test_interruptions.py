@@ -14,14 +14,14 @@ import pytest
 import simdist
 from simdist.errors import RunError, WorkersLost
 from simdist.machine import signals
-from simdist.results.io import recorder
-from simdist.results.io.checkpoints import CheckpointManager
 from simdist.runs import driver, host_choice, job_host, runner
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.event.record import EventRecord
 from simdist.runs.lockstep.record import LockstepRecord
 from simdist.runs.observers import SweepObserver
 from simdist.runs.session import Session
+from simdist.storage import recorder
+from simdist.storage.checkpoints import CheckpointManager
 from tests.api.test_notebooks import CELL, cell, of
 from tests.runs.resumed_runs import call, rows, summary
 from tests.runs.test_resume_validation import contents

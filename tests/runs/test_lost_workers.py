@@ -19,10 +19,10 @@ from simdist.engines.engine import Engine, LocalEngine
 from simdist.engines.lockstep import StepOutcome
 from simdist.errors import WorkersLost
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.io import atomic, checkpoints, recorder
 from simdist.runs import builders, job_host
 from simdist.runs.event.record import EventRecord
 from simdist.runs.lockstep import record
+from simdist.storage import atomic, checkpoints, recorder
 from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import HEARING, Call, call, copy_of, same_run, settings, summary, whole
 

@@ -14,10 +14,10 @@ from simdist.errors import InputError
 from simdist.optimizers import OrthDion
 from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
 from simdist.planner.core import plan
-from simdist.registry import load_file
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.settings import Settings
+from simdist.settings.registry import load_file
 from tests.aggregation import catalogue as compressors
 from tests.codecs import catalogue as codecs
 from tests.optimizers import catalogue as optimizers

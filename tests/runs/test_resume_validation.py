@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.checkpoints import FORMAT
+from simdist.storage.checkpoints import FORMAT
+from simdist.storage.config_diff import flatten_config
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, same_run, summary, whole
 
 __all__ = ["call", "copy_of", "whole"]  # fixtures

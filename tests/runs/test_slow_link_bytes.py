@@ -5,8 +5,8 @@ import json
 import pytest
 
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.compare.traffic import accumulate_slow_link_bytes
-from simdist.results.io.run_reader import read_run
+from simdist.reports.compare.traffic import accumulate_slow_link_bytes
+from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # fixture

@@ -9,11 +9,11 @@ import simdist
 from simdist.commands.check_command import check_scenario, check_sweep
 from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.results.compare.comparison import compare
-from simdist.results.unused_settings import UNUSED
+from simdist.reports.compare.comparison import compare
 from simdist.runs.preparation import prepare_run
 from simdist.scenario import Sweep
 from simdist.scenario.overrides import override
+from simdist.storage.unused_settings import UNUSED
 from tests.schedules.test_invariants import configure
 
 

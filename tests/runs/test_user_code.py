@@ -10,8 +10,8 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.registry import load_file
 from simdist.runs import code_hash, user_code
+from simdist.settings.registry import load_file
 from simdist.studies.settings import StudySettings
 from tests.api.test_notebooks import cell
 from tests.runs.test_resume_validation import contents

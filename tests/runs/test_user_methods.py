@@ -17,10 +17,10 @@ from simdist.commands.catalogue import list_components
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.optimizers import SAM, AdamW
-from simdist.registry import Registry, load_file
 from simdist.runs import code_hash
 from simdist.scenario.overrides import override
 from simdist.scenario.stacking import list_per_worker_methods
+from simdist.settings.registry import Registry, load_file
 from tests.runs.resumed_runs import call
 from tests.testing import faulty_methods as faulty
 

@@ -12,8 +12,8 @@ from simdist.optimizers import OrthDion
 from simdist.planner.core import plan
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import retime_step
-from simdist.results.numerics import NumericsWarning
 from simdist.scenario.overrides import override
+from simdist.storage.numerics import NumericsWarning
 from tests.runs.resumed_runs import call, summary
 
 __all__ = ["call"]

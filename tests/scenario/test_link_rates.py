@@ -12,15 +12,15 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.network import RailOptimised, Star, Topology, TwoLevel, Wan
-from simdist.results.compare.comparison import compare
-from simdist.results.figures.comparison import draw_all
-from simdist.results.io.run_reader import find_runs
-from simdist.runs.retime.required_bandwidth import tabulate_utilization
+from simdist.reports.compare.comparison import compare
+from simdist.reports.figures.comparison import draw_all
+from simdist.reports.simulation.required_bandwidth import tabulate_utilization
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import explain_bandwidth_plateaus, find_missing_units, get_other_rate_settings
 from simdist.scenario.loading import override
-from simdist.units import parse_rate
+from simdist.settings.units import parse_rate
+from simdist.storage.run_reader import find_runs
 from tests.network.catalogue import SAMPLES, Sample
 
 TRACE = "seconds,bandwidth\n0,1Mbit/s\n1,2Mbit/s\n"

@@ -13,9 +13,9 @@ import simdist
 from simdist.communication.descriptors import CollectiveOp
 from simdist.errors import InputError
 from simdist.planner.core import plan
-from simdist.results.compare.warnings import list_warnings
-from simdist.results.io.batch_sizes import read_mean_batch_size
-from simdist.results.io.run_reader import read_run
+from simdist.reports.compare.warnings import list_warnings
+from simdist.storage.batch_sizes import read_mean_batch_size
+from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import call
 from tests.schedules.test_training_pass import Trained, close, scenario
 

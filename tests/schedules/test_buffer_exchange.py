@@ -6,8 +6,8 @@ from torch import nn
 
 import simdist
 from simdist.planner.core import plan
-from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_task
+from simdist.storage.numerics import list_corrections
 from simdist.workloads import ModuleWorkload
 from tests.schedules.test_async_buffers import make_data, scenario
 

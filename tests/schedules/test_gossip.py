@@ -15,8 +15,8 @@ from torch import Tensor
 import simdist
 from simdist.errors import InputError
 from simdist.planner.core import plan
-from simdist.results.progress import print_summary
 from simdist.runs.builders import build_job, build_task
+from simdist.runs.progress import print_summary
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.schedules import DFedSAM, Gossip, SingleMerge

@@ -12,10 +12,10 @@ import simdist
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
 from simdist.planner.core import plan
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
 from simdist.schedules import schedules
+from simdist.storage.step_columns import TIME_COLUMNS
 from tests.schedules.federated.lora import LORA_WORKLOAD
 
 STEPS, REPLICAS, SHARDS = 7, 4, 2

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_task
+from simdist.storage.numerics import list_corrections
 from tests.engines.events import trained
 from tests.schedules.subgroup_runs import (
     MODEL_BYTES,

@@ -17,9 +17,9 @@ import simdist
 from simdist.commands.plan_command import write_plan
 from simdist.errors import InputError
 from simdist.planner.core import plan
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.scenario import Scenario
 from simdist.schedules import DiLoCo, EveryStep
+from simdist.storage.step_columns import TIME_COLUMNS
 
 
 class Unsaid(EveryStep):

@@ -6,10 +6,10 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.preparation import prepare_run
 from simdist.scenario import Scenario, WireSettings
 from simdist.scenario.overrides import override
+from simdist.storage.unused_settings import parse_unused_key
 from tests.schedules.test_invariants import CASES, SHARDED, configure
 
 #: These label a run, or say how it is executed and recorded, and must leave its results alone.

@@ -10,22 +10,22 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.optimizers import Rule
-from simdist.results.compare.budgets import find_best_losses
-from simdist.results.compare.comparison import compare
-from simdist.results.compare.labels import rate_label
-from simdist.results.compare.loss_metrics import bytes_to_loss, final_loss, loss_curve, time_to_loss
-from simdist.results.compare.losses_in_time import choose_time_limit, measure_losses
-from simdist.results.compare.one_site import OneSiteTimes
-from simdist.results.compare.traffic import accumulate_slow_link_bytes
-from simdist.results.figures.comparison import draw_loss_in_time
-from simdist.results.io.run_reader import find_runs, read_run
-from simdist.results.reporting.html_report import build_report_data
+from simdist.reports.compare.budgets import find_best_losses
+from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.loss_metrics import bytes_to_loss, final_loss, loss_curve, time_to_loss
+from simdist.reports.compare.losses_in_time import choose_time_limit, measure_losses
+from simdist.reports.compare.one_site import OneSiteTimes
+from simdist.reports.compare.traffic import accumulate_slow_link_bytes
+from simdist.reports.figures.comparison import draw_loss_in_time
+from simdist.reports.page.html_report import build_report_data
 from simdist.runs import runner
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.branching import find_branching_obstacle
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.schedules import EveryStep
+from simdist.storage.labels import rate_label
+from simdist.storage.run_reader import find_runs, read_run
 from simdist.studies.budgets import count_trained_steps
 from simdist.studies.overrides import override_study
 from simdist.studies.settings import StudySettings

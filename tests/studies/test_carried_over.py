@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 import simdist
-from simdist.results.compare.carried_over import CarriedOver, TrainingScale, measure_compression
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.reporting.real_size_report import list_real_size_tables
-from tests.results.compare.test_real_size import BASELINE, build, list_verdicts
+from simdist.reports.compare.carried_over import CarriedOver, TrainingScale, measure_compression
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.page.real_size_report import list_real_size_tables
+from tests.reports.compare.test_real_size import BASELINE, build, list_verdicts
 
 SMALL = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 256}
 TOKENS = 1e9

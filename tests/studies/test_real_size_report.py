@@ -16,8 +16,8 @@ from simdist.optimizers.muon import Muon
 from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_form
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.figures.real_size import plot_real_size
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.studies.real_size import carry_settings, complete_link

@@ -16,21 +16,21 @@ import simdist
 from simdist.commands import sweep_preview
 from simdist.planner import one_site_run
 from simdist.planner.cache_entries import caching_recordings
-from simdist.results.compare.link_surface import ACCURACY, build_terms, interpolate_times
-from simdist.results.compare.loss_metrics import round_target_up
-from simdist.results.compare.second_size import find_second_size
-from simdist.results.compare.target_stops import choose_target_stops
-from simdist.results.figures.two_sizes import draw_two_sizes, find_break_evens
-from simdist.results.io.run_reader import find_runs
-from simdist.results.reporting import html_report
-from simdist.results.reporting.explorer_data import build_link_data, build_size_data
-from simdist.results.reporting.headline import state_conclusion
+from simdist.reports.compare.link_surface import ACCURACY, build_terms, interpolate_times
+from simdist.reports.compare.loss_metrics import round_target_up
+from simdist.reports.compare.second_size import find_second_size
+from simdist.reports.compare.target_stops import choose_target_stops
+from simdist.reports.figures.two_sizes import draw_two_sizes, find_break_evens
+from simdist.reports.page import html_report
+from simdist.reports.page.explorer_data import build_link_data, build_size_data
+from simdist.reports.page.headline import state_conclusion
+from simdist.storage.run_reader import find_runs
 from simdist.studies import comparison as building
 from simdist.studies import real_size, report_cache
 from simdist.studies.comparison import build_comparison
 from simdist.studies.report_cache import CachedKind, load_or_compute
-from tests.results.reporting import test_browser
-from tests.results.reporting.planned_runs import BASE, OPTIMIZERS
+from tests.reports.page import test_browser
+from tests.reports.page.planned_runs import BASE, OPTIMIZERS
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
@@ -259,5 +259,5 @@ def test_a_built_in_network_needs_no_note_on_its_layout(comparison):
 
 
 def test_a_report_without_a_second_size_does_not_miss_the_figure(comparison, monkeypatch):
-    monkeypatch.setattr("simdist.results.figures.two_sizes.find_second_size", lambda comparison: None)
+    monkeypatch.setattr("simdist.reports.figures.two_sizes.find_second_size", lambda comparison: None)
     assert not draw_two_sizes(comparison).applicable

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.results.io.atomic import remove_path
+from simdist.storage.atomic import remove_path
 from simdist.studies.loading import find_study_folder
 from simdist.studies.preflight import StudyEstimate
 from simdist.studies.study import run_study

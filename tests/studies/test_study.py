@@ -14,11 +14,11 @@ from torch import Tensor
 from simdist.codecs import Codec, Noise, Payload
 from simdist.errors import Diverged, InputError
 from simdist.files.yaml_io import parse_yaml
-from simdist.results.io.run_reader import read_run
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario import Scenario
 from simdist.scenario.validation_errors import validate_settings
+from simdist.storage.run_reader import read_run
 from simdist.studies.early_stopping import DivergenceStopper
 from simdist.studies.loading import apply_quick_overrides, load_study
 from simdist.studies.settings import StudySettings

@@ -12,7 +12,7 @@ import pytest
 
 import simdist
 from simdist.errors import format_install_command
-from simdist.results.io.recorder import STEPS_SCHEMA
+from simdist.storage.recorder import STEPS_SCHEMA
 from simdist.tracking import trackers
 from simdist.tracking.tracker import CHART_NAMES, extract_metrics
 from tests.api.small import scenario

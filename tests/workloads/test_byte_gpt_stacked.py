@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from simdist.program.random import normal
-from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
+from simdist.storage.numerics import list_corrections
 from simdist.workloads import ByteGPT
 from simdist.workloads.byte_gpt import ByteGPTTask
 from simdist.workloads.byte_gpt_stacked import StackedByteGPTLoss

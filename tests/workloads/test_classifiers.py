@@ -8,8 +8,8 @@ from PIL import Image
 
 import simdist
 from simdist.errors import InputError
-from simdist.results.compare.comparison import compare
-from simdist.results.reporting.headline import state_conclusion
+from simdist.reports.compare.comparison import compare
+from simdist.reports.page.headline import state_conclusion
 from simdist.workloads import Digits, ModuleWorkload
 from simdist.workloads.data.shard_assignment import encode_groups
 from tests.workloads import user_tuning as user

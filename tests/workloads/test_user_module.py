@@ -19,10 +19,10 @@ from simdist.errors import InputError, RunError
 from simdist.optimizers import AdamW
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, RngKey
-from simdist.registry import load_file
-from simdist.results.numerics import list_corrections
 from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
+from simdist.settings.registry import load_file
+from simdist.storage.numerics import list_corrections
 from simdist.workloads import ModuleWorkload, ParamSpec
 from simdist.workloads.module_adapter.checks import move_and_cast
 from simdist.workloads.user_module import ModuleTask

@@ -16,9 +16,9 @@ from typing import Any
 
 from analysis.benchmarks.sides.report import report, since_start
 from simdist.engines.engine import BaseEngine, Engine
-from simdist.results.io.run_reader import read_run
 from simdist.runs.runner import run
 from simdist.scenario.loading import load_scenario
+from simdist.storage.run_reader import read_run
 
 
 class FirstStep:

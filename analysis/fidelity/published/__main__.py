@@ -21,10 +21,10 @@ from analysis.fidelity.published.pricing import codec_seconds, compression_secon
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.errors import SimdistError
+from simdist.files.formats.markdown import format_markdown_table
 from simdist.files.yaml_io import parse_yaml
-from simdist.results.formats.markdown import format_markdown_table
+from simdist.settings.units import parse_time
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.units import parse_time
 
 HERE = Path(__file__).parent
 SIZES = {"1 M": 10**6, "16 M": 16 * 10**6, "256 M": 256 * 10**6}

@@ -13,7 +13,7 @@ import pandas as pd
 from analysis.fidelity.crossover.compare import find_crossovers
 from analysis.fidelity.sharded_jobs.cases import CASES, CROSSOVER_ERROR, MEDIAN_ERROR, METHODS, Case
 from simdist.files.yaml_io import parse_yaml
-from simdist.units import parse_rate
+from simdist.settings.units import parse_rate
 
 PREDICTORS = ("simdist", "formula")
 

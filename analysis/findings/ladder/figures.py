@@ -22,13 +22,13 @@ from analysis.findings.ladder.outcomes import HERE, measure_multipliers
 from simdist import Scenario, StudySettings
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import add_larger_batch, compare_plans
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.compare.real_size import RealSizeComparison
-from simdist.results.compare.rung_trends import RungMultipliers, find_trends
-from simdist.results.compare.rungs import SIZE, Rung
-from simdist.results.figures.ladder import LADDER_FIGURE, plot_multipliers
-from simdist.results.figures.real_size import plot_real_size
-from simdist.results.figures.style import line_styles, save_figure
+from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.real_size import RealSizeComparison
+from simdist.reports.compare.rung_trends import RungMultipliers, find_trends
+from simdist.reports.compare.rungs import SIZE, Rung
+from simdist.reports.figures.ladder import LADDER_FIGURE, plot_multipliers
+from simdist.reports.figures.real_size import plot_real_size
+from simdist.reports.figures.style import line_styles, save_figure
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.studies.real_size import carry_settings

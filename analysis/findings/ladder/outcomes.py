@@ -15,9 +15,9 @@ import pandas as pd
 
 from analysis.findings.ladder import design
 from simdist import StudySettings
-from simdist.results.compare.loss_metrics import value_at_targets
-from simdist.results.compare.multiplier_band import TokenMultiplier
-from simdist.results.formats.markdown import format_markdown_table
+from simdist.files.formats.markdown import format_markdown_table
+from simdist.reports.compare.loss_metrics import value_at_targets
+from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.studies.rungs import expand_rungs
 
 HERE = Path(__file__).parent

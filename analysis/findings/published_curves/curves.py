@@ -17,9 +17,9 @@ import numpy as np
 import simdist
 from analysis.findings.ladder.train import append_rows, read_rows
 from simdist import Scenario
-from simdist.results.compare.loss_metrics import value_at_targets
-from simdist.results.io.schemas import Column
+from simdist.reports.compare.loss_metrics import value_at_targets
 from simdist.scenario.overrides import override
+from simdist.storage.schemas import Column
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,8 @@ import simdist
 from analysis.findings.collect import tuning
 from scenarios import token_budget_study
 from simdist import StudySettings
-from simdist.results.io.run_reader import Run
 from simdist.runs.sweep.naming import LABEL, folder_name
+from simdist.storage.run_reader import Run
 from simdist.studies.loading import apply_quick_overrides
 
 HERE = Path(__file__).parent

@@ -16,7 +16,7 @@ from analysis.findings.token_budgets.tables import (
     interpolate_times,
     read_losses,
 )
-from simdist.results.figures import style
+from simdist.reports.figures import style
 
 
 @style.with_style

@@ -48,7 +48,7 @@ def retime(
     """Time a run on other networks, without training."""
     with freeze_imports():
         from simdist.commands.retime_command import retime_command
-        from simdist.results.io.staging import open_results
+        from simdist.storage.staging import open_results
 
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     over = [*(values or []), *(over or [])]
@@ -253,10 +253,10 @@ def report(
     """
     from simdist.commands.report_command import report_command
     from simdist.planner.cache_entries import caching_recordings
-    from simdist.results.io.staging import open_all_results
-    from simdist.results.reporting.html_report import choose_report_folder
-    from simdist.runs.retime.report_runs import prepare_report_runs
+    from simdist.reports.page.html_report import choose_report_folder
+    from simdist.reports.simulation.report_runs import prepare_report_runs
     from simdist.scenario.overrides import parse_over, parse_set
+    from simdist.storage.staging import open_all_results
 
     if as_json and (latex or table is not None):
         raise InputError(
@@ -324,7 +324,7 @@ def compare(
 ) -> dict[str, Any]:
     """Show how two runs differ in settings, bytes, time and loss."""
     from simdist.commands.compare_command import compare_command
-    from simdist.results.io.staging import open_results
+    from simdist.storage.staging import open_results
 
     with open_results(one) as first, open_results(other) as second:
         return compare_command(first.local_folder, second.local_folder, (one, other))

@@ -50,8 +50,8 @@ def demo(
         from simdist.commands.sweep_command import sweep_command
         from simdist.machine.limits import count_cores
         from simdist.planner.cache_entries import caching_recordings
-        from simdist.registry import load_file
         from simdist.scenario.loading import load_sweep
+        from simdist.settings.registry import load_file
 
     file = find_examples() / "bandwidth_vs_convergence.py"
     script = load_file(file)
@@ -90,12 +90,12 @@ def run(
     """
     _preload_ray_workers(changes, engine, ray_address)
     with freeze_imports():
-        from simdist.results.io.staging import open_run
         from simdist.runs import runner
         from simdist.runs.callbacks import RunCallbacks
         from simdist.runs.reruns import keep_stored_padding
         from simdist.runs.retime.grids import check_retiming, count_networks
         from simdist.scenario.launch_loading import load_launch
+        from simdist.storage.staging import open_run
     from simdist.scenario.loading import load_scenario, parse_over, parse_set
 
     if resumes and out is None:
@@ -160,10 +160,10 @@ def resume(
     """
     _preload_ray_workers(changes, engine, ray_address)
     from simdist.files.import_trust import block_bundled_imports
-    from simdist.results.io.staging import open_results
     from simdist.runs.callbacks import RunCallbacks
     from simdist.runs.resume import resume as resume_run
     from simdist.scenario.loading import parse_set
+    from simdist.storage.staging import open_results
 
     with (
         open_results(run, print_notice, checkpoints=True, parts=ray_address is None) as place,
@@ -349,8 +349,8 @@ def _add_retimings(
     if not retime:
         return result
     from simdist.commands.retime_command import retime_command
-    from simdist.named_config import to_plain_data
-    from simdist.results.io.staging import open_results
+    from simdist.settings.named_config import to_plain_data
+    from simdist.storage.staging import open_results
 
     trusted = to_plain_data(trained, trained.kinds)
     with open_results(out or result["folder"], print_notice) as place:
@@ -361,6 +361,6 @@ def _add_retimings(
 
 def _read_result(folder: Path, shown: str) -> dict[str, Any]:
     """Return a run's location and the contents of its ``summary.json``."""
-    from simdist.results.io.schemas import Summary, read_json
+    from simdist.storage.schemas import Summary, read_json
 
     return {"folder": shown, **read_json(folder / "summary.json", Summary)}

@@ -26,8 +26,8 @@ from simdist.communication.algorithms.scatter_all_gather import ScatterAllGather
 from simdist.communication.algorithms.transfers import Moves, Phase, Round, Rounds, chunk_sizes
 from simdist.communication.algorithms.two_level import TwoLevel
 from simdist.errors import InputError
-from simdist.registry import parse_call
 from simdist.settings import describe_first_error
+from simdist.settings.registry import parse_call
 
 __all__ = [
     "OPS",

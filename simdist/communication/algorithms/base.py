@@ -24,8 +24,8 @@ from simdist.communication.algorithms.transfers import Phase
 from simdist.communication.algorithms.transfers import Round as Round
 from simdist.communication.algorithms.transfers import Rounds as Rounds
 from simdist.errors import InputError
-from simdist.registry import Registry
 from simdist.settings import Settings, is_built_in
+from simdist.settings.registry import Registry
 
 #: The operations that every algorithm must implement.
 OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast")

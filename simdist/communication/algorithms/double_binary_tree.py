@@ -22,7 +22,7 @@ from simdist.communication.algorithms.trees import (
     connect_chains,
 )
 from simdist.settings import PositiveInt
-from simdist.units import Bytes
+from simdist.settings.units import Bytes
 
 
 @collectives.register("double_binary_tree")

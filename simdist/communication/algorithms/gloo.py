@@ -33,7 +33,7 @@ from simdist.communication.algorithms.patterns import (
 from simdist.communication.algorithms.ring import Ring
 from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets, chunk_sizes
 from simdist.program.transfer_labels import OWNER_OPS
-from simdist.units import Seconds
+from simdist.settings.units import Seconds
 
 #: gloo rounds chunks to whole elements. The dtype is unknown here, so float32 is assumed.
 _ELEMENT_BYTES = 4

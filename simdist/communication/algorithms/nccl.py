@@ -32,7 +32,7 @@ from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.ring import MultiChannelRing, Ring
 from simdist.communication.algorithms.transfers import BoolArray
 from simdist.program.transfer_labels import OWNER_OPS
-from simdist.units import Bytes
+from simdist.settings.units import Bytes
 
 #: Number of peers per rank sampled to time an all-to-all, and the golden-ratio increment that spreads them.
 _MAX_OFFSETS, _GOLDEN = 63, (5**0.5 - 1) / 2

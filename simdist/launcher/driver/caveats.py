@@ -10,13 +10,13 @@ from typing import Any
 from simdist.compute_types import add_operators
 from simdist.errors import join_first
 from simdist.launcher.protocol import Caveat
-from simdist.results.steady_steps import SteadySteps
 from simdist.runs.retime.launch_shares import assess_caveats, estimate_host_seconds
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.settings.units import format_size, format_time
+from simdist.storage.steady_steps import SteadySteps
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.compute.uncertainty import UNFITTED_MODEL, ComputeRange, find_compute_range
-from simdist.units import format_size, format_time
 
 #: The headline names a kind of work above this share of the step or of the peak memory.
 _MAX_SILENT_SHARE = 0.1

@@ -37,8 +37,8 @@ from simdist.runs.retime.launch_shares import assess_memory
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
+from simdist.settings.units import format_size
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.units import format_size
 
 _RESTARTS = {LATE_PARTIAL_BACKWARD: "with launch.fast_forward=false", LATE_END_STEP: "with only its own steps"}
 #: The functions that start processes, and Lightning's strategy that does so.

@@ -13,15 +13,15 @@ from simdist.launcher.driver.caveats import review_first_step, summarize_caveats
 from simdist.launcher.driver.host_limit import count_eager_calls
 from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.protocol import StepRecord
-from simdist.results.io.atomic import is_disk_full
-from simdist.results.io.operation_log import write_program
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.recorder import Recorder
-from simdist.results.steady_steps import SteadySteps, count_warmup_steps
 from simdist.runs.folder import summarize_run
 from simdist.runs.retime.launch_headline import count_isolated_groups, summarize_steps
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.launch_settings import LaunchSettings
+from simdist.storage.atomic import is_disk_full
+from simdist.storage.operation_log import write_program
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.recorder import Recorder
+from simdist.storage.steady_steps import SteadySteps, count_warmup_steps
 
 #: The least number of seconds between saves, and the largest fraction of the time that they may take.
 SAVE_SECONDS, SAVE_SHARE = 2.0, 0.03

@@ -8,11 +8,11 @@ from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
 from simdist.communication.event_log import EventLog
-from simdist.results.steady_steps import SteadySteps
+from simdist.settings.units import format_time
+from simdist.storage.steady_steps import SteadySteps
 from simdist.timing.compute.operator_model import EAGER_HOST_SECONDS
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.compute.uncertainty import is_estimated
-from simdist.units import format_time
 
 
 def count_eager_calls(log: EventLog, steady: SteadySteps) -> float:

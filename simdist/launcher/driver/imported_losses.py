@@ -10,17 +10,17 @@ import numpy as np
 
 from simdist.communication.event_log import WARMUP_COLUMN, EventLog
 from simdist.errors import InputError
-from simdist.files.loss_curves import LossCurve, read_loss_curve
+from simdist.loss_logs.curves import LossCurve, read_loss_curve
 from simdist.machine.limits import IMPORTED_STEP_LIMIT
-from simdist.results.io.operation_log import write_program
-from simdist.results.io.recorder import write_json
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.retimed_tables import write_step_columns
-from simdist.results.io.schemas import Column
-from simdist.results.steady_steps import SteadySteps, count_warmup_steps
 from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.launch_settings import LaunchSettings
+from simdist.storage.operation_log import write_program
+from simdist.storage.recorder import write_json
+from simdist.storage.repetition import Repetition
+from simdist.storage.retimed_tables import write_step_columns
+from simdist.storage.schemas import Column
+from simdist.storage.steady_steps import SteadySteps, count_warmup_steps
 
 
 class MeasuredLosses(NamedTuple):

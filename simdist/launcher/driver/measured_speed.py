@@ -13,7 +13,7 @@ from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, che
 from simdist.runs.retime.launch_headline import summarize_steps
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
-from simdist.units import format_rate
+from simdist.settings.units import format_rate
 
 #: The key of ``--measured-on`` that gives the global batch, which a script does not declare.
 TOKENS_KEY = "launch.tokens_per_step"

@@ -10,9 +10,7 @@ from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, W
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.program.mesh_shape import MeshShape
-from simdist.results.compare.one_site import OneSiteTimes
-from simdist.results.io.repetition import get_repetition
-from simdist.results.io.run_reader import Run
+from simdist.reports.compare.one_site import OneSiteTimes
 from simdist.runs.batch_split import list_worker_speeds
 from simdist.runs.measured_step import check_scalable
 from simdist.runs.one_site import list_sites, measure_site_speed, select_sites
@@ -21,6 +19,8 @@ from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.repetition import get_repetition
+from simdist.storage.run_reader import Run
 
 #: The purposes of transfers that every micro-batch repeats.
 _PER_BATCH = ("activations", "redistribute", "param_gather")

@@ -6,7 +6,7 @@ import networkx as nx
 
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.settings import PositiveInt
-from simdist.units import Rate
+from simdist.settings.units import Rate
 
 
 @topologies.register("client-server")

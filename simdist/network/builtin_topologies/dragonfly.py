@@ -10,7 +10,7 @@ from simdist.errors import InputError
 from simdist.machine.limits import LINK_LIMIT
 from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
-from simdist.units import Rate, Seconds
+from simdist.settings.units import Rate, Seconds
 
 
 @topologies.register("dragonfly")

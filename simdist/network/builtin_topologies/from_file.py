@@ -21,7 +21,7 @@ from simdist.network.graph_reader import read_graph
 from simdist.network.topology import Topology, topologies
 from simdist.network.traces.columns import RateUnit, TimeUnit, parse_rate_unit, parse_time_unit
 from simdist.settings import AbsolutePath, PositiveFloat
-from simdist.units import Rate, Seconds
+from simdist.settings.units import Rate, Seconds
 
 #: A node ID or label. Integers are accepted because YAML parses numeric IDs as numbers.
 _Node = Annotated[str, BeforeValidator(lambda node: str(node) if type(node) is int else node)]

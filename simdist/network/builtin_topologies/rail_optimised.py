@@ -8,7 +8,7 @@ from pydantic import model_validator
 from simdist.errors import warn_caller
 from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
-from simdist.units import Rate, Seconds
+from simdist.settings.units import Rate, Seconds
 
 
 @topologies.register("rail-optimised")

@@ -9,7 +9,7 @@ import networkx as nx
 from simdist.errors import InputError
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.settings import PositiveInt
-from simdist.units import Rate, Seconds
+from simdist.settings.units import Rate, Seconds
 
 
 @topologies.register("sites")

@@ -11,7 +11,7 @@ from pydantic import Field, model_validator
 from simdist.errors import InputError
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.settings import Coerced, PositiveInt
-from simdist.units import Rate, Seconds
+from simdist.settings.units import Rate, Seconds
 
 T = TypeVar("T")
 Matrix: TypeAlias = Coerced[tuple[tuple[T | None, ...], ...]]

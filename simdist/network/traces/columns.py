@@ -12,7 +12,7 @@ from pydantic import AfterValidator
 
 from simdist.files.csv_reader import digit_patterns
 from simdist.files.key_matching import normalize_key
-from simdist.units import TIME_UNITS, normalize_characters, parse_rate, parse_time
+from simdist.settings.units import TIME_UNITS, normalize_characters, parse_rate, parse_time
 
 ColumnKind: TypeAlias = Literal["time", "bandwidth", "factor", "link"]
 

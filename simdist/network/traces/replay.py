@@ -13,7 +13,7 @@ from simdist.network.array_types import Floats
 from simdist.network.bandwidth_variation import Variation, find_interval_index, match_links
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.reader import LinkSeries, ParsedTrace, read_trace_file
-from simdist.units import format_rate
+from simdist.settings.units import format_rate
 
 #: (rate in bit/s, fraction of the nominal bandwidth) thresholds. Unitless values that are all below both are probably
 #: in kbit/s or Mbit/s. This catches kbit/s on links from a few Mbit/s to Gbit/s, and Mbit/s on any link.

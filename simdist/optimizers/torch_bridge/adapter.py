@@ -58,8 +58,8 @@ from simdist.optimizers.torch_bridge.resharding import reshard_torch_state
 from simdist.optimizers.torch_bridge.signature import Signature, inspect_optimizer
 from simdist.program import Worker
 from simdist.program.state_serialization import DynamicState
-from simdist.registry import get_import_path
 from simdist.settings import NonNegativeFloat, PositiveFloat
+from simdist.settings.registry import get_import_path
 
 
 class TorchOptimizer(Rule):

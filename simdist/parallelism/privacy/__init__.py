@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from simdist.parallelism.privacy.noise_base import IndependentNoise, Noise, NoisePeers
-from simdist.registry import export_lazily
+from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.parallelism.privacy.noise import CentralNoise as CentralNoise

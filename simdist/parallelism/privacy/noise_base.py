@@ -15,8 +15,8 @@ from typing import ClassVar, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.settings.registry import Registry
 
 #: For each training replica, the weights of the standard normal streams that make up its noise, by stream number.
 StreamWeights: TypeAlias = list[dict[int, float]]

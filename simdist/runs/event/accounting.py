@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
 from simdist.communication.event_log import StepMetrics, average_metrics
 from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.results.io.perfetto import MAX_TRACE_STEPS, PerfettoTrace
-from simdist.results.io.pipeline_events import count_trace_steps
-from simdist.results.io.step_columns import derive_columns
+from simdist.storage.perfetto import MAX_TRACE_STEPS, PerfettoTrace
+from simdist.storage.pipeline_events import count_trace_steps
+from simdist.storage.step_columns import derive_columns
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import DIAGNOSTIC, Event
 from simdist.timing.lockstep_clock import ExposedTimeTracker

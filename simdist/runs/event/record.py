@@ -21,9 +21,6 @@ from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import DeadlockError, ProgramError
 from simdist.files.block_files import StoredBlock
 from simdist.program import MeshShape
-from simdist.results.io.checkpoints import Checkpoint
-from simdist.results.io.recorder import STEPS_SCHEMA
-from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.builders import is_paced
 from simdist.runs.checkpointing import RunCheckpointer, get_saved_parts
 from simdist.runs.event.accounting import ArrivalAccounting, EventAccounting, StepAccounting
@@ -32,6 +29,9 @@ from simdist.runs.rank_collapse_warning import RankMonitor
 from simdist.runs.session import Session
 from simdist.runs.timing_builders import build_timeline
 from simdist.scenario import NETWORK
+from simdist.storage.checkpoints import Checkpoint
+from simdist.storage.recorder import STEPS_SCHEMA
+from simdist.storage.taken_buckets import summarize_buckets
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.transport import InstantTransport

@@ -10,12 +10,6 @@ from simdist.communication.descriptors import StepOps
 from simdist.engines.engine import StepGate
 from simdist.engines.lockstep import StepOutcome
 from simdist.files.block_files import StoredBlock
-from simdist.results.io.checkpoints import Checkpoint, RunHistory
-from simdist.results.io.operation_log import ProgramFile
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.schemas import MeshChange
-from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.checkpointing import RunCheckpointer
 from simdist.runs.final_model import FinalModel
 from simdist.runs.lockstep.trace_export import StepTracer
@@ -24,6 +18,12 @@ from simdist.runs.rank_collapse_warning import RankMonitor
 from simdist.runs.session import Session
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.checkpoints import Checkpoint, RunHistory
+from simdist.storage.operation_log import ProgramFile
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.schemas import MeshChange
+from simdist.storage.step_columns import TIME_COLUMNS
+from simdist.storage.taken_buckets import summarize_buckets
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 from simdist.timing.step_time import StepSimulator
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.network.array_types import Floats
-from simdist.results.io.perfetto import MAX_TRACE_WORKERS, LinkUtilization, PerfettoTrace
+from simdist.storage.perfetto import MAX_TRACE_WORKERS, LinkUtilization, PerfettoTrace
 from simdist.timing.collectives.timed_messages import tabulate_messages
 from simdist.timing.lockstep_clock import StepTimes
 from simdist.timing.step_time import StepSimulator, StepTiming

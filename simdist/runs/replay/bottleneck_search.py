@@ -28,9 +28,6 @@ from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
 from simdist.network.topology import Topology
-from simdist.results.io.repetition import get_repetition
-from simdist.results.io.schemas import Column
-from simdist.results.steady_steps import SteadySteps
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.recording import WORK_BUDGET, RecordedSteps, Replay, Sample
@@ -45,6 +42,9 @@ from simdist.scenario.link_rates import (
     list_rate_keys,
 )
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.repetition import get_repetition
+from simdist.storage.schemas import Column
+from simdist.storage.steady_steps import SteadySteps
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.shared_results import SharedResults

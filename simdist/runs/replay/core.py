@@ -22,7 +22,6 @@ from typing import Any
 
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
-from simdist.results.io.operation_log import ProgramFile, Recording, StepCycle
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.lower_bound import check_lower_bound
@@ -30,6 +29,7 @@ from simdist.runs.replay.mean_period import time_cycle
 from simdist.runs.replay.recording import RecordedSteps, Replay, ReplayOptions
 from simdist.runs.timing_builders import describe_routing
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.operation_log import ProgramFile, Recording, StepCycle
 from simdist.timing.shared_results import SharedResults
 
 

@@ -30,14 +30,14 @@ from simdist.engines.event.periodic_replay import PeriodicReplay, Skip, restore_
 from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
 from simdist.errors import DeadlockError
 from simdist.program.mesh_shape import MeshShape, parse_axis
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.replay.event_accounting import ReplayAccounting, build_ledger, is_transfer
 from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, ReplayOptions, StepTimeline
 from simdist.runs.replay.repeated_waves import sum_useful_seconds
 from simdist.runs.timing_builders import build_collectives, build_compute, build_timeline
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.repetition import Repetition
+from simdist.storage.schemas import Column
+from simdist.storage.step_columns import TIME_COLUMNS
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.reduced_clock import ReducedClock

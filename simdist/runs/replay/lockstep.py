@@ -13,15 +13,15 @@ from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import StepOps, WaveOps
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.program.mesh_shape import MeshShape
-from simdist.results.io.operation_log import ProgramFile, StepCycle
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.replay.recording import ClockReplay, OpSpan, RecordedSteps, ReplayOptions, StepTimeline
 from simdist.runs.replay.repeated_waves import count_waves, sum_useful_seconds
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.operation_log import ProgramFile, StepCycle
+from simdist.storage.repetition import Repetition
+from simdist.storage.schemas import Column
+from simdist.storage.step_columns import TIME_COLUMNS
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.background import BACKGROUND_STREAM
 from simdist.timing.graph.uniform_closed_form import is_uniform

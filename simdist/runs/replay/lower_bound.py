@@ -18,10 +18,10 @@ from simdist.communication.descriptors import ComputeOp, WaveOps
 from simdist.errors import SimdistError
 from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology
-from simdist.results.io.schemas import Column
 from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.schemas import Column
 from simdist.timing.compute.roofline import PASSES, ComputeModel
 from simdist.timing.link_loads import LinkLoads
 

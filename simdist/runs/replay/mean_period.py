@@ -18,8 +18,6 @@ from typing import NamedTuple
 import numpy as np
 
 from simdist.network.network import Network
-from simdist.results.compare.confidence_intervals import t_critical_value
-from simdist.results.io.schemas import Column
 from simdist.runs.replay.recording import RecordedSteps, Replay, ReplayOptions, Sample
 from simdist.runs.replay.steady_state import (
     SETTLING_PERIODS,
@@ -32,6 +30,7 @@ from simdist.runs.replay.steady_state import (
 )
 from simdist.runs.timing_builders import replace_conditions
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.schemas import Column
 from simdist.timing.compute.stragglers import Stragglers
 
 #: A sample grows until its relative uncertainty is this small, or the budget ends.
@@ -155,8 +154,11 @@ class _Sampler:
         seconds = times[0].sum()
         noise = abs(seconds - self._state.seconds)
         if (count := len(draws)) > 1:
+            from scipy.special import stdtrit  # imported lazily: takes about 0.2 s
+
             residuals = weights * (paced + delays - delays.mean() - seconds)
-            noise = t_critical_value(count - 1) * math.sqrt((residuals * residuals).sum() * count / (count - 1))
+            # The half-width of the 95 % interval of the mean.
+            noise = stdtrit(count - 1, 0.975) * math.sqrt((residuals * residuals).sum() * count / (count - 1))
         if self._survey:
             noise += self._survey.error * abs(delays.mean())
         if self._varies and self._network.variation and (span := self._network.variation.span):

@@ -14,11 +14,11 @@ from simdist.communication.descriptors import StepOps, WaveOps
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
-from simdist.results.io.operation_log import Recording
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.schemas import Column
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.operation_log import Recording
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.repetition import Repetition
+from simdist.storage.schemas import Column
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import Op
 from simdist.timing.shared_results import SharedResults

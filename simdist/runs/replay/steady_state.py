@@ -14,9 +14,9 @@ from typing import NamedTuple
 import numpy as np
 
 from simdist.communication.ledger import Ledger
-from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
 from simdist.runs.replay.recording import ClockReplay, Replay, StepTimeline
+from simdist.storage.schemas import Column
+from simdist.storage.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
 
 #: Relative difference up to which workers and transfers advance by the same time.
 TOLERANCE = 2e-4

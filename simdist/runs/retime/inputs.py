@@ -18,14 +18,7 @@ from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.machine.parallel_calls import Reads, has_cluster
-from simdist.registry import to_absolute_import_path
-from simdist.results.compare.link_use import CONNECTIONS_KEY
-from simdist.results.config_diff import flatten_config
-from simdist.results.io.operation_log import ProgramFile, StepCycle, read_program
-from simdist.results.io.repetition import get_repetition
-from simdist.results.io.run_reader import Run
-from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
-from simdist.results.launched_scripts import is_launched
+from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.runs.code_hash import find_references
 from simdist.runs.replay.core import open_recording
 from simdist.runs.replay.repeated_waves import count_waves
@@ -37,6 +30,13 @@ from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import is_built_in
+from simdist.settings.registry import to_absolute_import_path
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.launched_scripts import is_launched
+from simdist.storage.operation_log import ProgramFile, StepCycle, read_program
+from simdist.storage.repetition import get_repetition
+from simdist.storage.run_reader import Run
+from simdist.storage.schemas import Environment, hash_scenario, read_json, read_yaml
 
 
 def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:

@@ -9,8 +9,8 @@ from itertools import accumulate
 from typing import Any
 
 from simdist.communication.ledger import Ledger
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
-from simdist.results.steady_steps import SteadySteps, count_warmup_steps, find_steady_steps
+from simdist.storage.steady_steps import SteadySteps, count_warmup_steps, find_steady_steps
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
 
 #: A transfer of at most this many bytes, or this many per rank, carries metrics or flags instead of a model.
 _MAX_METRIC_BYTES, _MAX_METRIC_BYTES_PER_RANK = 256, 16
@@ -20,7 +20,7 @@ def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[s
     """Return the ``summary.json`` entry ``steady_steps``, and the means over those steps.
 
     They are ``step_seconds``, ``steady_means`` and ``communication`` (slowest first);
-    see :mod:`simdist.results.steady_steps`.
+    see :mod:`simdist.storage.steady_steps`.
     """
     if not rows:
         return {"step_seconds": 0.0, "communication": []}

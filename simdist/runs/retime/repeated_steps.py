@@ -9,13 +9,6 @@ import numpy as np
 
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
-from simdist.results.io.operation_log import Recording
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.repetition import Repetition
-from simdist.results.io.retimed_tables import LedgerTable, to_byte_counts
-from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
-from simdist.results.io.taken_buckets import summarize_buckets
 from simdist.runs.mesh_history import MeshTraffic
 from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.replay.lower_bound import check_lower_bound
@@ -24,6 +17,13 @@ from simdist.runs.replay.steady_state import find_steady_state
 from simdist.runs.retime.replay_result import ReplayResult
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.operation_log import Recording
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.repetition import Repetition
+from simdist.storage.retimed_tables import LedgerTable, to_byte_counts
+from simdist.storage.schemas import Column
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
+from simdist.storage.taken_buckets import summarize_buckets
 from simdist.timing.step_time import StepSimulator
 
 #: Numbers of cycles after which the times may repeat. Each is a multiple of many smaller numbers.

@@ -20,13 +20,6 @@ from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import WARMUP_COLUMN, EventLog
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.errors import InputError
-from simdist.results.io.operation_log import ProgramFile, Recording, read_program
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.retimed_tables import LedgerTable, StepsTable
-from simdist.results.io.schemas import Summary, read_json, read_numeric_column, read_table
-from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.results.io.taken_buckets import replace_buckets, summarize_buckets
-from simdist.results.steady_steps import SteadySteps
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
@@ -39,6 +32,13 @@ from simdist.runs.retime.launch_shares import assess_caveats, assess_memory
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.operation_log import ProgramFile, Recording, read_program
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.retimed_tables import LedgerTable, StepsTable
+from simdist.storage.schemas import Summary, read_json, read_numeric_column, read_table
+from simdist.storage.steady_steps import SteadySteps
+from simdist.storage.step_columns import TIME_COLUMNS
+from simdist.storage.taken_buckets import replace_buckets, summarize_buckets
 from simdist.timing.lockstep_clock import StepTimes, collective_times
 from simdist.timing.shared_results import SharedResults
 

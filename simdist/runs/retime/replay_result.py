@@ -10,13 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.communication.ledger import Ledger
-from simdist.results.io.perfetto import PerfettoTrace
-from simdist.results.io.recorder import mean_times
-from simdist.results.io.retimed_tables import LedgerTable
-from simdist.results.steady_steps import SteadySteps
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes
 from simdist.runs.replay.recording import Replay
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.perfetto import PerfettoTrace
+from simdist.storage.recorder import mean_times
+from simdist.storage.retimed_tables import LedgerTable
+from simdist.storage.steady_steps import SteadySteps
 
 
 @dataclass(frozen=True)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from simdist.results.io.schemas import Summary, read_json
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import open_recording
 from simdist.runs.retime.inputs import read_recording, reject_time_overflow
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.storage.schemas import Summary, read_json
 
 
 def find_run_bottleneck(run: Path, settings: HasTimingConfig) -> Bottleneck:

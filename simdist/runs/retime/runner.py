@@ -15,15 +15,7 @@ from simdist.files.folder_format import RUNGS_FOLDER, infer_format, read_json_or
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.parallel_calls import Reads, has_cluster, map_calls
 from simdist.machine.progress_bars import track
-from simdist.named_config import to_plain_data
 from simdist.network.route_latency import count_latencies, format_latency
-from simdist.results.imported_losses import describe_estimate, describe_files
-from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder
-from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
-from simdist.results.io.recorder import write_json
-from simdist.results.io.schemas import Summary, read_json
-from simdist.results.io.stored_mesh import BUBBLES_NOTE
-from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import names_outside_inputs, read_timing_config, reject_time_overflow, was_launched
@@ -41,6 +33,14 @@ from simdist.scenario.link_rates import (
     get_other_rate_settings,
 )
 from simdist.scenario.timing_config import Conditions, check_overlap_source
+from simdist.settings.named_config import to_plain_data
+from simdist.storage.atomic import TEMP_SUFFIX, atomic_folder
+from simdist.storage.imported_losses import describe_estimate, describe_files
+from simdist.storage.launched_scripts import describe_memory_shortage
+from simdist.storage.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
+from simdist.storage.recorder import write_json
+from simdist.storage.schemas import Summary, read_json
+from simdist.storage.stored_mesh import BUBBLES_NOTE
 
 #: Traces are written only for up to this many networks, because tracing takes longer than retiming.
 MAX_TRACED_NETWORKS = 10

@@ -14,18 +14,18 @@ from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
-from simdist.results.config_diff import canonical_json
-from simdist.results.io.atomic import atomic_folder
-from simdist.results.io.checkpoints import FOLDER, CheckpointManager
-from simdist.results.io.output_folder import is_vacant, unwritable_error
-from simdist.results.io.recorder import Recorder, write_json
-from simdist.results.io.schemas import Environment, read_json
 from simdist.runs.checkpointing import UNSAVED_STATE
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import Launcher, Point
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.settings import declares
+from simdist.storage.atomic import atomic_folder
+from simdist.storage.checkpoints import FOLDER, CheckpointManager
+from simdist.storage.config_diff import canonical_json
+from simdist.storage.output_folder import is_vacant, unwritable_error
+from simdist.storage.recorder import Recorder, write_json
+from simdist.storage.schemas import Environment, read_json
 
 
 def find_branching_obstacle(scenario: Scenario) -> str:

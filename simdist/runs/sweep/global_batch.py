@@ -6,10 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 
 from simdist.errors import InputError
-from simdist.results.compare.grouping import group_by
 from simdist.runs.batch_split import count_micro_batches
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
+from simdist.storage.grouping import group_by
 
 BATCH_KEY = "workload.batch"
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.machine.parallel_calls import has_cluster
-from simdist.results.io.schemas import read_summary
 from simdist.runs.callbacks import RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.parallel import count_required_cpus, make_parallel_launcher
 from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher, run_or_resume_point
 from simdist.runs.sweep.speed_hint import suggest_faster_options
+from simdist.storage.schemas import read_summary
 
 if TYPE_CHECKING:
     from simdist.runs.session import PublishFn

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from simdist.compat.import_paths import shorten_import_paths
 from simdist.errors import InputError
-from simdist.named_config import to_plain_data
+from simdist.settings.named_config import to_plain_data
 from simdist.url_redaction import redact_data
 
 #: The key whose values are used as names verbatim.

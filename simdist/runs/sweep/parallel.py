@@ -20,10 +20,6 @@ from simdist.machine.allocator import release_freed_memory
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
 from simdist.ray.cluster import has_user_connection
 from simdist.ray.node_checks import survey_nodes
-from simdist.registry import MAIN
-from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.recorder import Recorder
-from simdist.results.io.schemas import Environment, read_json
 from simdist.runs.builders import assign_actor_blocks
 from simdist.runs.code_hash import Reference
 from simdist.runs.input_consistency import DriverInputs
@@ -32,6 +28,10 @@ from simdist.runs.sweep.runner import Launcher, Point, PointFn, format_point_err
 from simdist.runs.sweep.shared_starts import SharedStart, find_starts, load_checked, make_job, pack_inputs
 from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
 from simdist.scenario import Scenario
+from simdist.settings.registry import MAIN
+from simdist.storage.output_folder import detect_folder_kind
+from simdist.storage.recorder import Recorder
+from simdist.storage.schemas import Environment, read_json
 
 
 def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address: str | None) -> Launcher:

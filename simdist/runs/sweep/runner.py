@@ -15,11 +15,6 @@ from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
-from simdist.results.config_diff import describe_differences, flatten_with_indices
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
-from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
-from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
@@ -32,7 +27,12 @@ from simdist.runs.sweep.sweep_file import write_sweep_file
 from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
-from simdist.units import format_time
+from simdist.settings.units import format_time
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.config_diff import describe_differences, flatten_with_indices
+from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
+from simdist.storage.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
+from simdist.storage.unused_settings import drop_shared_notes, parse_unused_key
 from simdist.url_redaction import redact_data
 from simdist.user_frames import LOCATION_PREFIX, describe_error
 

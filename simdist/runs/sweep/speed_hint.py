@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from simdist.engines.engine import peak_rss_bytes
 from simdist.machine.limits import count_cores, machine_memory
-from simdist.results.compare.grouping import group_by
 from simdist.runs.builders import build_task, resolve_num_threads
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import WORTHWHILE_SECONDS, can_stack, estimate_stacking_gain, get_stacking_option
+from simdist.storage.grouping import group_by
 
 
 def suggest_faster_options(scenarios: Sequence[Scenario], runs: int, seconds: float) -> str:

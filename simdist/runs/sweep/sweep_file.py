@@ -15,16 +15,16 @@ from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
-from simdist.results.config_diff import canonical_json, describe_differences, flatten_with_indices
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.output_folder import is_vacant, keep_variant, name_variant
-from simdist.results.io.schemas import Environment, SavedSweep, parse_stored_yaml, read_json, read_yaml
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.grid import GridPoint
 from simdist.runs.sweep.naming import LABEL
 from simdist.runs.user_code import compare_user_code
 from simdist.scenario import Scenario, Sweep
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.config_diff import canonical_json, describe_differences, flatten_with_indices
+from simdist.storage.output_folder import is_vacant, keep_variant, name_variant
+from simdist.storage.schemas import Environment, SavedSweep, parse_stored_yaml, read_json, read_yaml
 
 SWEEP_FILE = "sweep.yaml"
 

@@ -10,7 +10,7 @@ from simdist.errors import InputError
 from simdist.parallelism.job import Job
 from simdist.schedules.local.membership import Membership
 from simdist.settings import PositiveFraction, PositiveInt, Settings
-from simdist.units import Seconds
+from simdist.settings.units import Seconds
 
 #: A replica that joins or leaves tells this many peers per member of a sample, as in the authors' code.
 _NOTICES_PER_PARTICIPANT = 10

@@ -21,7 +21,7 @@ from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState
 from simdist.schedules.local.async_nesterov import DelayedNesterov, NesterovState
 from simdist.settings import NonNegativeInt, PositiveInt, Settings
-from simdist.units import Seconds
+from simdist.settings.units import Seconds
 
 
 class AsyncSettings(Settings):

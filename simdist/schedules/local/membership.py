@@ -20,7 +20,7 @@ from simdist.files.csv_reader import parse_csv_table, read_table_text
 from simdist.files.key_matching import normalize_key
 from simdist.program.random import stream
 from simdist.settings import AbsolutePath, Fraction, NonNegativeInt, PositiveInt, Settings
-from simdist.units import Seconds, normalize_number
+from simdist.settings.units import Seconds, normalize_number
 
 _KEY = "schedule.membership"
 _RESOLUTION = 2**53

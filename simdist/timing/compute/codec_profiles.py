@@ -22,8 +22,8 @@ from simdist.errors import InputError, suggest
 from simdist.files.key_matching import canonicalize_keys, drop_remarks
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
+from simdist.settings.units import parse_time
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES, CodecTimes, Measurements
-from simdist.units import parse_time
 
 CODEC_ESTIMATED = "priced"
 #: Also shown in tables, next to results that assume free compression.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from simdist.compute_types import MatmulDtype
-from simdist.registry import Registry
+from simdist.settings.registry import Registry
 from simdist.timing.compute.eager_costs import EagerCosts
 
 #: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 from simdist.errors import InputError, suggest, warn_deprecated
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
+from simdist.settings.units import parse_time
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES, Profile, check_units
-from simdist.units import parse_time
 
 _EXPECTED = "expected seconds under forward, backward or optimizer"
 _parse_once = lru_cache(maxsize=4)(parse_yaml)

@@ -16,7 +16,6 @@ from typing_extensions import Self
 from simdist.compat.compute_settings import pin_early_fit, upgrade_compute
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
-from simdist.named_config import ComponentKind
 from simdist.settings import (
     AbsolutePath,
     Coerced,
@@ -28,6 +27,8 @@ from simdist.settings import (
     Settings,
     resolve_absolute_path,
 )
+from simdist.settings.named_config import ComponentKind
+from simdist.settings.units import Bytes, Seconds
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, DeviceSpec, SourcedValue, describe_pcie_gpu, devices
 from simdist.timing.compute.eager_costs import EagerCosts
@@ -42,7 +43,6 @@ from simdist.timing.compute.operator_model import (
 )
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.stragglers import Stragglers, stragglers
-from simdist.units import Bytes, Seconds
 
 STRAGGLERS = ComponentKind(stragglers, Stragglers, "simdist.timing.compute.stragglers")
 

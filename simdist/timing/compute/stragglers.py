@@ -23,8 +23,8 @@ from simdist.files.csv_reader import CsvTable, DecimalSeparator, read_csv_table
 from simdist.files.key_matching import normalize_key
 from simdist.network.array_types import Floats
 from simdist.network.lognormal import lognormal
-from simdist.registry import Registry
 from simdist.settings import AbsolutePath, Fraction, NonNegativeFloat, NonNegativeInt, Settings
+from simdist.settings.registry import Registry
 
 #: Maps a step (from 1) to each worker's slowdown factor: 1 is normal speed, 2 takes twice as long.
 SlownessFn: TypeAlias = "Callable[[int], tuple[float, ...]]"

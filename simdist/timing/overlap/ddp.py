@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 
+from simdist.settings.units import Bytes
 from simdist.timing.graph.tasks import GraphBuilder, communicator_stream
 from simdist.timing.overlap.buckets import build_buckets, split_reduction_rounds
 from simdist.timing.overlap.passes import COMPRESSION_STREAM, PassOverlap, RecordedPass
 from simdist.timing.overlap.policy import overlaps
-from simdist.units import Bytes
 
 
 @overlaps.register("ddp")

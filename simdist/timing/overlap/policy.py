@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple
 
 from simdist.communication.descriptors import StepOps
-from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.settings.registry import Registry
 from simdist.timing.graph.tasks import StepGraph
 
 

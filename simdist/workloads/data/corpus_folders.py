@@ -9,7 +9,7 @@ from typing import NamedTuple
 from simdist.errors import InputError
 from simdist.files.record_readers import RowIndex
 from simdist.machine.limits import check_memory
-from simdist.units import format_size
+from simdist.settings.units import format_size
 from simdist.workloads.data.corpus_formats import has_rows, read_corpus_text, suggest_remedy
 from simdist.workloads.data.file_lists import FileEntry, FileListing, SkippedFiles, shuffle_key
 from simdist.workloads.data.raw_tokens import RAW_FORMATS, read_raw_tokens

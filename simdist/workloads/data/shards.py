@@ -89,7 +89,7 @@ class DataShards:
         return shards
 
     def describe(self) -> dict[str, Any]:
-        """Return who holds what, as JSON data (:class:`simdist.results.io.schemas.DataPartition`)."""
+        """Return who holds what, as JSON data (:class:`simdist.storage.schemas.DataPartition`)."""
         count, workers = len(self.lengths), self.workers
         by, names, shares = None, list[str](), np.zeros((count, 0))
         if (groups := self.find_groups()) is not None:

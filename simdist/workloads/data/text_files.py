@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
 from simdist.machine.limits import check_memory
-from simdist.units import format_size
+from simdist.settings.units import format_size
 from simdist.workloads.data.token_files import has_shard_header
 
 Bytes: TypeAlias = "npt.NDArray[np.uint8]"

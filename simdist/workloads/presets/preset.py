@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from simdist.registry import Registry
+from simdist.settings.registry import Registry
 from simdist.workloads.decoder import Decoder
 
 

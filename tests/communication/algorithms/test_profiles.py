@@ -209,7 +209,7 @@ def test_settings_are_named_in_parentheses() -> None:
         ("double_binary_tree(chunk=0)", "chunk: got 0.*above zero"),
         ("double_binary_tree(1MiB)", r"expected settings as name\(key=value"),
         ("ring(chunk=1MiB)", "unknown setting 'chunk'"),
-        ("simdist.units:parse_rate", "expected a subclass of simdist.communication.algorithms.Plan"),
+        ("simdist.settings.units:parse_rate", "expected a subclass of simdist.communication.algorithms.Plan"),
         ("simdist.communication.algorithms:Plan", "expected a subclass of"),
     ],
 )

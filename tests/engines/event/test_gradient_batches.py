@@ -10,10 +10,10 @@ import pytest
 
 from simdist.engines.event import gradient_batches
 from simdist.engines.event.gradient_batches import GradientBatcher
-from simdist.results.io.run_reader import read_run
 from simdist.runs.resume import resume
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.storage.run_reader import read_run
 from simdist.workloads.synthetic_regression import TeacherTask
 
 STACKED = {"name": "stacked", "chunk": 3, "threads": 1}

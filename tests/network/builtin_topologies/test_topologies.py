@@ -11,9 +11,9 @@ import pytest
 
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.named_config import to_plain_data
 from simdist.network import FromFile, Topology, Wan, topologies
-from simdist.registry import get_doc_summary
+from simdist.settings.named_config import to_plain_data
+from simdist.settings.registry import get_doc_summary
 from tests.network.catalogue import SAMPLES, Sample, crossed, each_sample
 
 

@@ -15,10 +15,10 @@ import pytest
 
 from simdist.commands import plan_command
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.results.io.output_folder import detect_folder_kind, lock_folder
-from simdist.results.io.schemas import hash_scenario
 from simdist.runs import runner as running
 from simdist.runs.retime import runner as retiming
+from simdist.storage.output_folder import detect_folder_kind, lock_folder
+from simdist.storage.schemas import hash_scenario
 from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, same_run, summary
 from tests.runs.test_resume_validation import contents
 

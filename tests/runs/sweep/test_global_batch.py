@@ -5,10 +5,10 @@ import pytest
 from simdist import Scenario, Sweep
 from simdist.errors import InputError
 from simdist.planner.model_replacement import build_plan_points
-from simdist.results.io.run_reader import find_runs
 from simdist.runs.sweep.global_batch import describe_growing_batch
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.loading import extend_sweep, load_sweep
+from simdist.storage.run_reader import find_runs
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture

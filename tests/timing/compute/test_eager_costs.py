@@ -13,7 +13,7 @@ from analysis.fidelity.cpu_updates.predict import RecordedJob
 from simdist import ComputeSettings
 from simdist.communication.descriptors import ComputeOp
 from simdist.compat.compute_settings import normalize_software
-from simdist.results.compare.assumptions import flatten_assumptions
+from simdist.reports.compare.assumptions import flatten_assumptions
 from simdist.runs.reruns import keep_stored_speeds
 from simdist.scenario.overrides import override
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES

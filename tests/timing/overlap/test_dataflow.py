@@ -6,9 +6,9 @@ import pytest
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp
 from simdist.compute_types import Scope
-from simdist.results.io.operation_log import ProgramFile
 from simdist.runs.replay.core import open_recording, replay
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.operation_log import ProgramFile
 from simdist.timing.overlap import FSDP, Dataflow
 
 UNITS = ("a", "b", "c", "d")

@@ -1,0 +1,1 @@
+"""Readers of loss curves that other programs logged, for plans and launches with imported losses."""

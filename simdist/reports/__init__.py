@@ -1,0 +1,1 @@
+"""Comparisons of runs, and the tables, figures and pages that show them."""

@@ -1,0 +1,86 @@
+"""The grid that shows which training method is fastest, by bandwidth and target loss.
+
+Between the simulated bandwidths, time is interpolated linearly in 1 / bandwidth.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.loss_metrics import final_loss, loss_curve
+from simdist.reports.compare.one_site import average_one_site
+from simdist.reports.compare.ranking import Ranking
+from simdist.reports.compare.timings import interpolate_log_times, rank_on_grid
+from simdist.storage.schemas import Column
+
+#: number of bandwidths and number of target losses in a map
+NUM_BANDWIDTHS, NUM_TARGETS = 121, 61
+#: the highest target of a map is the best loss after this fraction of training
+EARLY_FRACTION = 0.25
+
+
+@dataclass(frozen=True)
+class TargetMap:
+    """A ranking of methods by time to a loss, over a grid of target losses and bandwidths.
+
+    Attributes:
+        rates: bandwidths in bit/s, ascending.
+        targets: losses, ascending.
+        ranking: the ranking, of shape [targets, rates].
+    """
+
+    rates: Column
+    targets: Column
+    ranking: Ranking
+
+
+def build_target_map(comparison: Comparison, targets: Column | None = None) -> TargetMap | None:
+    """Rank the plotted methods by simulated time to reach a loss, over a grid of target losses and bandwidths.
+
+    Args:
+        targets: target losses. By default they range from the lowest loss that a method reaches with every seed to the
+            best loss after a quarter of training.
+
+    Returns:
+        None if there are fewer than two methods, or fewer than two bandwidths at which all runs were simulated.
+    """
+    common = comparison.timings.common
+    if len(comparison.shown) < 2 or len(common) < 2:
+        return None
+    if targets is None:
+        targets = _default_targets(comparison)
+    rates = np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
+    ranking = rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
+    return TargetMap(rates, targets, ranking)
+
+
+def _default_targets(comparison: Comparison) -> Column:
+    """Return ascending targets, from the lowest loss a method reaches with every seed to an early-training loss."""
+    kind = comparison.target.kind
+    ends = {method: [final_loss(run, kind) for run in method.averaged_runs] for method in comparison.shown}
+    least = min(map(max, ends.values()))
+    early = []
+    for run in comparison.shown_runs:
+        rows, losses = loss_curve(run.steps, kind)
+        if len(rows):
+            early.append(float(np.interp(EARLY_FRACTION * (len(run.steps["step"]) - 1), rows, losses)))
+    highest = max(min(filter(math.isfinite, early), default=-math.inf), comparison.target.loss)
+    return np.linspace(least, highest, NUM_TARGETS) if highest > least else np.array([least])
+
+
+def find_one_site_region(comparison: Comparison, found: TargetMap) -> Any:
+    """Return the mask [targets, rates] of the points of a map at which one site beats every method."""
+    kind = comparison.target.curve
+    alone = average_one_site(comparison.shown, comparison.alone, found.targets, kind)
+    if not alone:
+        return np.zeros(found.ranking.leader.shape, dtype=bool)
+    logs = [
+        interpolate_log_times(one, comparison.timings, found.targets, found.rates, kind) for one in comparison.shown
+    ]
+    across = np.min([np.mean([*by_seed.values()], axis=0) for by_seed in logs], axis=0)
+    return np.min([*alone.values()], axis=0)[:, None] < np.exp(across)

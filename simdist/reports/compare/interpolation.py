@@ -1,0 +1,53 @@
+"""Times between simulated bandwidths.
+
+Time is piecewise linear and convex in 1 / bandwidth: it bends where computation stops hiding a transfer, or another
+link becomes the bottleneck. It therefore lies below the line through two neighboring points, and above the extensions
+of the lines on either side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypeAlias
+
+import numpy as np
+
+from simdist.storage.schemas import Column
+
+#: bandwidth in bit/s -> simulated seconds
+TimeCurve: TypeAlias = Mapping[float, float]
+
+
+def interpolate_seconds(curve: TimeCurve, rates: Sequence[float] | Column) -> Column:
+    """Return the seconds at ``rates``, interpolated linearly in 1 / bandwidth.
+
+    >>> interpolate_seconds({1.0: 9.0, 8.0: 2.0}, [2.0]).tolist()
+    [5.0]
+    """
+    return np.asarray(np.interp(1 / np.asarray(rates), *_invert(curve)))
+
+
+def bound_seconds_below(curve: TimeCurve, rates: Sequence[float] | Column) -> Column:
+    """Return the least seconds at ``rates`` that agree with a curve of at least two points.
+
+    >>> bound_seconds_below({1.0: 9.0, 8.0: 2.0}, [2.0]).tolist()
+    [4.5]
+    >>> bound_seconds_below({1.0: 9.0, 4.0: 3.0, 8.0: 2.0}, [2.0]).tolist()
+    [5.0]
+    """
+    knots, seconds = _invert(curve)
+    x = 1 / np.asarray(rates)
+    # Beyond the ends: a slower link never saves time, and half the bandwidth at most doubles it.
+    slopes = np.array([0.0, *(np.diff(seconds) / np.diff(knots)), seconds[-1] / knots[-1]])
+    right = np.clip(np.searchsorted(knots, x), 1, len(knots) - 1)
+    from_left = seconds[right - 1] + slopes[right - 1] * (x - knots[right - 1])
+    from_right = seconds[right] + slopes[right + 1] * (x - knots[right])
+    between = np.interp(x, knots, seconds)
+    # Where the points are not convex, as under a trace, their disagreement stands for the error.
+    return np.asarray(between - np.abs(between - np.maximum(from_left, from_right)))
+
+
+def _invert(curve: TimeCurve) -> tuple[Column, Column]:
+    """Return the ascending values of 1 / bandwidth, and the seconds at each."""
+    rates = sorted(curve, reverse=True)
+    return 1 / np.array(rates), np.array([curve[rate] for rate in rates])

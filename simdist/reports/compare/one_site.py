@@ -1,0 +1,124 @@
+"""The alternative to distributing: the fastest compared method on one site alone, without the slow links."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from simdist.reports.compare.interpolation import TimeCurve
+from simdist.reports.compare.loss_metrics import CurveKind, Target, value_at_targets
+from simdist.reports.compare.methods import Method
+from simdist.storage.labels import group_by_reason, join_labels, rate_label
+from simdist.storage.schemas import Column
+
+
+class OneSiteTimes(NamedTuple):
+    """The workers of one site, and their cumulative seconds for a method's steps at the same global batch: [steps].
+
+    Attributes:
+        settings: the timing settings on that site.
+        estimate: returns the seconds under a modified copy of ``settings``.
+    """
+
+    workers: int
+    seconds: Column
+    settings: Any = None
+    estimate: Callable[[Any], Column] | None = None
+
+
+class OneSiteReference(NamedTuple):
+    """The method that reaches a target loss soonest on one site.
+
+    Attributes:
+        seconds: its simulated time to the target, as a geometric mean over seeds.
+        pays_from: the bandwidth in bit/s from which a compared method is faster. It is the lowest simulated one if that
+            suffices, and None if the highest does not.
+    """
+
+    method: str
+    workers: int
+    seconds: float
+    pays_from: float | None
+
+    @property
+    def label(self) -> str:
+        """The reference's name in tables and figures."""
+        return f"{self.method}, one site alone"
+
+    def describe_gain(self, rates: Sequence[float]) -> str:
+        """Say at which of the simulated bandwidths ``rates`` distributing pays."""
+        if self.pays_from is None:
+            return f"distributing does not pay {'up to' if len(rates) > 1 else 'at'} {rate_label(rates[-1])}"
+        if self.pays_from == rates[0]:
+            return f"distributing pays {'already ' * (len(rates) > 1)}at {rate_label(rates[0])}"
+        return f"distributing pays only from about {rate_label(float(f'{self.pays_from:.2g}'))}"
+
+
+def find_reference(
+    methods: Sequence[Method],
+    alone: Mapping[str, OneSiteTimes],
+    target: Target,
+    curves: Mapping[str, TimeCurve],
+) -> OneSiteReference | None:
+    """Return the fastest of the methods in ``alone`` that reach the target with every seed, or None if none does.
+
+    Args:
+        curves: the times across sites of the methods that reach the target.
+    """
+    times = average_one_site(methods, alone, np.array([target.loss]), target.curve)
+    seconds = {label: float(one[0]) for label, one in times.items() if np.isfinite(one[0])}
+    if not seconds:
+        return None
+    best = min(seconds, key=seconds.__getitem__)
+    sending = [one.label for one in methods if curves.get(one.label) and one.runs[0].bottleneck_bytes_per_step != 0]
+    rates = [find_break_even([*curves[label]], np.array([*curves[label].values()]), seconds[best]) for label in sending]
+    rate = min(rates, default=math.inf)
+    return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
+
+
+def measure_one_site(method: Method, alone: OneSiteTimes, targets: Column, kind: CurveKind) -> dict[int, Column]:
+    """Return seed -> log seconds on one site to each target, infinite where it is missed: [targets]."""
+    return {run.seed: np.log(value_at_targets(run.steps, alone.seconds, targets, kind)) for run in method.runs}
+
+
+def average_one_site(
+    methods: Sequence[Method], alone: Mapping[str, OneSiteTimes], targets: Column, kind: CurveKind
+) -> dict[str, Column]:
+    """Return method -> geometric mean seconds on one site to each target, infinite if a seed misses it: [targets]."""
+    seconds = {}
+    for method in (method for method in methods if method.label in alone):
+        logs = measure_one_site(method, alone[method.label], targets, kind)
+        seconds[method.label] = np.exp(np.mean([*logs.values()], axis=0))
+    return seconds
+
+
+def explain_missing_reference(obstacles: Mapping[str, str], has_reference: bool) -> list[str]:
+    """Return caveats on one site alone, given why methods that reach the target could not be planned there."""
+    notes = [
+        f"One site alone is not shown for {join_labels(labels, limit=3)}: {why}."
+        for why, labels in group_by_reason(obstacles).items()
+    ]
+    if not (has_reference or notes):
+        notes = ["One site alone is not shown: no method that can run there reaches the target."]
+    if notes:
+        notes[-1] += " It may be faster; add a run on one site with the same global batch."
+    return notes
+
+
+def find_break_even(rates: Sequence[float], seconds: Column, limit: float) -> float:
+    """Return the bandwidth from which ``seconds``, given at ascending ``rates``, stay below ``limit``, or infinity.
+
+    Transfer time is linear in 1 / bandwidth, and is interpolated so.
+
+    >>> find_break_even([1.0, 8.0], np.array([9.0, 2.0]), 5.0), find_break_even([1.0], np.array([9.0]), 5.0)
+    (2.0, inf)
+    """
+    slower = np.flatnonzero(seconds >= limit)
+    if not len(slower):
+        return rates[0]
+    if (last := slower[-1]) == len(rates) - 1:
+        return math.inf
+    return 1 / float(np.interp(limit, [seconds[last + 1], seconds[last]], [1 / rates[last + 1], 1 / rates[last]]))

@@ -1,0 +1,163 @@
+"""The conditions of a report's methods, read from their run folders."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path, PurePath
+from typing import Any
+
+from simdist.reports.compare.assumptions import list_timing_differences
+from simdist.reports.compare.conditions import (
+    AUXILIARY_RATE,
+    BATCH,
+    LAYOUT,
+    MODEL,
+    TIMING,
+    TOKENS,
+    TUNING,
+    Amount,
+    Condition,
+    Difference,
+    Rival,
+    find_differences,
+)
+from simdist.reports.compare.link_use import LinkUse
+from simdist.reports.compare.methods import Method
+from simdist.reports.compare.stored_labels import modernize_label
+from simdist.storage.batch_sizes import read_mean_batch_size
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.grouping import select_method_settings
+from simdist.storage.run_reader import Run
+from simdist.storage.tuning_file import MethodTuning, TuningRecord
+
+#: The default of ``optimizer.auxiliary.lr`` in the built-in matrix optimizers.
+DEFAULT_AUXILIARY_LR = 1e-3
+
+
+def find_run_differences(
+    methods: Sequence[Method], tunings: Sequence[TuningRecord], link_use: Mapping[Path, LinkUse]
+) -> list[Difference]:
+    """Return the conditions that differ between methods, each represented by its first run.
+
+    Args:
+        link_use: how the runs use the slow links, by folder, where that is known.
+    """
+    runs = {method.label: method.runs[0] for method in methods}
+    trained = {label: run for label, run in runs.items() if not run.launched}  # a script's settings are unknown
+    models = _describe_models(trained)
+    batches = count_batches(trained)
+    rates = _read_auxiliary_rates(methods, tunings)
+    rivals = {}
+    for method in methods:
+        run = runs[method.label]
+        facts: dict[Condition, Mapping[str, Any]] = {TUNING: {"tuning": _describe_tuning(method, tunings)}}
+        facts |= link_use.get(run.path, LinkUse()).list_facts()
+        facts[AUXILIARY_RATE] = {"the learning rate of embeddings, head and vectors": rates.get(method.label)}
+        if method.label in trained:
+            facts |= {MODEL: models[method.label], LAYOUT: _describe_layout(run)}
+            facts |= _describe_batch(run, *batches[method.label])
+        rivals[method.label] = Rival(select_method_settings(run.scenario), facts)
+    timing = list_timing_differences(runs)
+    return [*([Difference(TIMING, timing)] if timing else []), *find_differences(rivals)]
+
+
+def _describe_models(runs: Mapping[str, Run]) -> dict[str, dict[str, Any]]:
+    """Return the recorded size and data of each run, and the workload settings that all of them have."""
+    settings = {label: flatten_config({"workload": run.scenario.get("workload") or {}}) for label, run in runs.items()}
+    shared = [key for key in next(iter(settings.values()), ()) if all(key in one for one in settings.values())]
+    facts = {}
+    for label, run in runs.items():
+        data = run.environment.get("data_sha256")
+        facts[label] = {
+            **{key: _describe_setting(settings[label][key]) for key in shared if key != "workload.batch"},
+            "workload.partition": (run.scenario.get("workload", {}).get("partition") or {}).get("name", "none"),
+            "parameters": run.summary.get("parameters"),
+            "data_sha256": data and str(data)[:12],
+        }
+    return facts
+
+
+def _describe_setting(value: Any) -> Any:
+    # Copies of a file may lie in several folders. The hash and the size tell whether they are the same.
+    return PurePath(value).name if isinstance(value, str) else "unset" if value is None else value
+
+
+def count_batches(runs: Mapping[str, Run]) -> dict[str, tuple[float | None, str]]:
+    """Return the global batch of each run, and its unit. Earlier releases did not record it."""
+    if all(run.summary.get("global_batch") for run in runs.values()):
+        return {
+            label: (run.summary["global_batch"], run.summary.get("batch_unit", "tokens")) for label, run in runs.items()
+        }
+    schedules = {label: (run.scenario.get("schedule") or {}).get("name") for label, run in runs.items()}
+    replicas = {run.scenario.get("mesh", {}).get("replicas") for run in runs.values()}
+    # Some schedules use a replica as their server, which only their classes say.
+    is_known = len({*schedules.values()}) == 1 or len(replicas) == 1
+    return {label: (_count_examples(run) if is_known else None, "examples") for label, run in runs.items()}
+
+
+def _count_examples(run: Run) -> float | None:
+    settings = flatten_config(run.scenario)
+    sizes = [settings.get(key, 1) for key in ("mesh.replicas", "mesh.shards", "accumulate", "workload.batch")]
+    return math.prod(sizes) if all(isinstance(size, int) for size in sizes) else None
+
+
+def _describe_batch(run: Run, batch: float | None, unit: str) -> dict[Condition, dict[str, Any]]:
+    quantity = f"{unit} per step"
+    if read_mean_batch_size(run) is not None:
+        return {BATCH: {quantity: "adaptive"}}
+    if batch is None:
+        return {}
+    # A run that ended early has a warning of its own.
+    total = Amount(batch * run.steps["step"][-1]) if run.finished else None
+    return {BATCH: {quantity: Amount(batch)}, TOKENS: {f"{unit} in total": total}}
+
+
+def _describe_layout(run: Run) -> dict[str, Any]:
+    """Return the settings that change a run's time but not its method, where they apply to its mesh."""
+    settings = flatten_config(run.scenario)
+    applies = {
+        "mesh.shards": settings.get("mesh.stages", 1) == 1,
+        "mesh.sharding": settings.get("mesh.shards", 1) != 1,
+        "mesh.reshard_after_forward": settings.get("mesh.shards", 1) != 1,
+        "mesh.tensor": True,
+        "mesh.experts": True,
+        "mesh.one_hop": settings.get("mesh.replicas") == 2,
+        "accumulate_sync": settings.get("accumulate", 1) != 1,
+        "activation_checkpointing": True,
+    }
+    # A release that lacked a setting ran without it.
+    settings.setdefault("mesh.one_hop", False)
+    return {key: settings.get(key) for key in applies if applies[key]}
+
+
+def _read_auxiliary_rates(methods: Sequence[Method], tunings: Sequence[TuningRecord]) -> dict[str, Any]:
+    """Return each method's learning rate outside the hidden matrices, if one has the default and tried no other."""
+    rates = {}
+    is_untouched = False
+    for method in methods:
+        run = method.runs[0]
+        if run.launched or run.imported:  # their losses do not come from these settings
+            continue
+        settings = flatten_config(run.scenario)
+        # A wrapper, such as SAM, nests the optimizer's settings.
+        key = next((key for key in settings if key.endswith(".auxiliary.lr")), None)
+        rates[method.label] = settings.get(key or "optimizer.lr")
+        tried = {*method.settings[0].values, *(name for one in _list_searches(method, tunings) for name in one.chosen)}
+        is_untouched |= key is not None and key not in tried and settings[key] == DEFAULT_AUXILIARY_LR
+    return rates if is_untouched else {}
+
+
+def _list_searches(method: Method, tunings: Sequence[TuningRecord]) -> list[MethodTuning]:
+    label = method.runs[0].scenario.get("label")
+    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if modernize_label(name) == label]
+    return [tuned for tuned in records if len(tuned.trials) > 1]
+
+
+def _describe_tuning(method: Method, tunings: Sequence[TuningRecord]) -> str:
+    """Return how far the search for a method's hyperparameters went, in a study or among its own runs."""
+    searched = _list_searches(method, tunings)
+    if not searched and len(method.settings) == 1:
+        return "none"
+    is_open = method.grid_edges or not all(all(tuned.bracketed.values()) for tuned in searched)
+    return "up to the edge of the grid" if is_open else "complete"

@@ -1,0 +1,57 @@
+"""Token multipliers across rungs: the rung that a report at real size uses, and trends that leave a band."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from simdist.errors import InputError
+from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.multiplier_band import TokenMultiplier, Trend
+from simdist.reports.compare.rungs import SIZE, Rung
+from simdist.reports.compare.token_multipliers import get_baseline, measure_token_multipliers
+
+RungMultipliers = dict[Rung, dict[str, TokenMultiplier]]
+
+
+def measure_rung_multipliers(comparison: Comparison) -> RungMultipliers:
+    """Return the multipliers of each rung by method; none where they cannot be measured against the same baseline."""
+    baseline = get_baseline(comparison).label
+    multipliers: RungMultipliers = {}
+    for rung, own in comparison.rungs.items():
+        try:
+            multipliers[rung] = measure_token_multipliers(own) if get_baseline(own).label == baseline else {}
+        except InputError:  # the rung's conclusion says why it has no target
+            multipliers[rung] = {}
+    return multipliers
+
+
+def select_rung(study: Comparison, replicas: int) -> Comparison:
+    """Return the rung with the most parameters, and of several the one whose replicas are closest to ``replicas``."""
+
+    def rank(rung: Rung) -> tuple[int, float]:
+        return rung.parameters, -abs(math.log(rung.position.get("mesh.replicas", replicas) / replicas))
+
+    if not study.rungs:
+        return study
+    return replace(study.rungs[max(reversed([*study.rungs]), key=rank)], unfinished=study.unfinished)
+
+
+def find_trends(multipliers: RungMultipliers, chosen: Rung) -> dict[str, Trend]:
+    """Return the methods whose multiplier at ``chosen`` is outside its band at a rung that differs only in size.
+
+    A band assumes that a difference from the baseline shrinks with size. For these methods, it grew or changed sides.
+    """
+    trends = {}
+    for rung, smaller in multipliers.items():
+        if rung.parameters >= chosen.parameters or {**rung.position, SIZE: 0} != {**chosen.position, SIZE: 0}:
+            continue
+        for label, larger in multipliers[chosen].items():
+            if label not in smaller:
+                continue
+            low, high = smaller[label].band
+            if larger.shown > high and larger.bound != "upper":
+                trends[label] = Trend(rung.parameters, smaller[label], is_rising=True)
+            elif larger.value < low and smaller[label].bound != "upper":
+                trends[label] = Trend(rung.parameters, smaller[label], is_rising=False)
+    return trends

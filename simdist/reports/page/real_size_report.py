@@ -1,0 +1,102 @@
+"""The table, figure and page of a comparison at real size."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from pathlib import Path
+
+from simdist.errors import InputError
+from simdist.reports.compare.carried_over import TrainingScale
+from simdist.reports.compare.interpolation import interpolate_seconds
+from simdist.reports.compare.real_size import BAND_NOTE, RealSizeComparison
+from simdist.reports.figures.fastest_ranges import get_range_color
+from simdist.reports.figures.print_width import drawing_for_width, fit_to_width
+from simdist.reports.figures.real_size import assign_choice_styles, plot_real_size
+from simdist.reports.figures.report_figure import ReportFigure
+from simdist.reports.page.html_report import choose_report_folder, claim_report_folder, embed_figures
+from simdist.reports.page.template_loader import load_template
+from simdist.reports.summary_tables.base import (
+    SIZE_SCALES,
+    Cell,
+    Table,
+    build_quantity_cell,
+    format_column,
+    format_short,
+)
+from simdist.settings.units import SECONDS_PER_DAY, format_count
+from simdist.storage.atomic import write_text_atomically
+from simdist.storage.labels import rate_label
+
+FIGURE = "time_vs_bandwidth"
+#: The multiples of the cluster's bandwidth at which the table gives times.
+_TABLE_FACTORS = (0.1, 1.0, 10.0)
+#: The table's title gives the unit of its times.
+_PLAIN_SCALES = ((1.0, ""),)
+
+
+def build_real_size_table(comparison: RealSizeComparison) -> Table:
+    """Tabulate each choice's multiplier, band and bytes, and its days at three bandwidths."""
+    rates = [factor * comparison.bandwidth for factor in _TABLE_FACTORS]
+    days = {}
+    for label in comparison.choices:
+        curve = comparison.scale_times(label, comparison.get_multiplier(label).shown / SECONDS_PER_DAY)
+        days[label] = interpolate_seconds(curve, rates).tolist()
+    columns = [format_column(column, _PLAIN_SCALES) for column in zip(*days.values(), strict=True)]
+    rows: list[list[Cell | str]] = []
+    for (label, choice), *texts in zip(comparison.choices.items(), *columns, strict=True):
+        multiplier = comparison.get_multiplier(label)
+        is_bound = math.isinf(multiplier.value)
+        low, high = multiplier.band
+        band = "–" if multiplier.is_baseline else f"from {low:.2f}" if is_bound else f"{low:.2f} to {high:.2f}"
+        sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
+        times = [
+            Cell(sign + text.strip(), None if sign else one, exported=sign + format_short(one))
+            for text, one in zip(texts, days[label], strict=True)
+        ]
+        factor = Cell(multiplier.text, None if sign else multiplier.value)
+        rows.append([label, factor, Cell(band), build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES), *times])
+    header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
+    title = f"Token multipliers, slow-link bytes per step, and planned days to {comparison.goal}"
+    return Table("real_size", title, header, rows)
+
+
+def list_real_size_tables(comparison: RealSizeComparison) -> list[Table]:
+    """Return the table of times and, if the multipliers come from a study, that study beside the plan."""
+    rows: list[list[Cell | str]] = [
+        [method, source, *(Cell("–" if value is None else format_count(value), value) for value in scale)]
+        for method, carried in comparison.carried_over.items()
+        for source, scale in (("study", carried.study), ("plan", carried.plan))
+    ]
+    title = "What was carried over: training to the baseline's loss in the study and in the plan"
+    note = "Compression is the bytes of a 16-bit all-reduce in every step, over the bytes between replicas."
+    table = Table("carried_over", title, ["method", "source", *TrainingScale._fields], rows, note)
+    return [build_real_size_table(comparison), *([table] if rows else [])]
+
+
+def choose_real_size_folder(paths: list[Path], out: Path | None, model: str) -> Path:
+    """Return ``out``, or a folder named after the model in that of the usual report. See ``choose_report_folder``."""
+    folder = out or choose_report_folder(paths, None) / model
+    if out is None and folder.is_symlink():
+        raise InputError(f"{folder} is a symlink, and its target would be overwritten; choose another --out")
+    return choose_report_folder(paths, folder)
+
+
+def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_width: float | None = None) -> Path:
+    """Write ``report.html`` and ``figures/`` to a folder, and return the page. Raise InputError if that fails."""
+    with drawing_for_width(figure_width):
+        figure = plot_real_size(comparison)
+    if figure_width is not None:
+        fit_to_width(figure, figure_width)
+    drawn = ReportFigure(FIGURE, "Time against bandwidth", BAND_NOTE, figure)
+    page = folder / "report.html"
+    with claim_report_folder(folder):
+        text = load_template("real_size.html.j2").render(
+            comparison=comparison,
+            drawn=drawn,
+            image=embed_figures([drawn], folder / "figures")[drawn.name]["svg"],
+            tables=list_real_size_tables(comparison),
+            get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
+        )
+        write_text_atomically(page, text)
+    return page

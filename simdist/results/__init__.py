@@ -1,1 +1,0 @@
-"""Run folders, and the comparisons, tables, figures and reports built from them."""

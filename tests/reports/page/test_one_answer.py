@@ -1,0 +1,184 @@
+"""Every output of a report gives the same target, winners and crossovers, and they are those of retimed runs."""
+
+import csv
+import html
+import json
+import random
+import re
+import shutil
+from itertools import pairwise
+
+import pytest
+from matplotlib import pyplot
+from matplotlib.colors import to_hex
+
+import simdist
+from simdist.commands.report_command import report_command
+from simdist.reports.figures import comparison as figures
+from simdist.reports.page import html_report
+from simdist.reports.simulation.report_runs import prepare_report_runs
+from simdist.runs.site_options import NO_SITES
+from simdist.settings.units import parse_rate
+from tests.reports.page.planned_runs import OPTIMIZERS, plan_run, retime_to_target
+from tests.reports.page.repeated_reports import print_latex, share_one_site_plans
+from tests.runs.resumed_runs import keep_figures, report_quickly
+
+RATES = [1e6, 1e8, 1e10]
+REQUESTS = [
+    {},
+    {"overlap.policy": "fsdp"},
+    {"network.latency": "500us"},
+    {"compute.mfu": 0.005, "overlap.policy": "fsdp"},
+]
+
+
+def normalize(name):
+    return name.strip("“” ").replace(" on one site", ", one site")
+
+
+def read_ranges(lines):
+    """Return the winners and the crossovers, given (span, name) for each range."""
+    ends = [parse_rate(span.partition(" to ")[2].replace(" ", "")) for span, _ in lines]
+    return [normalize(name) for _, name in lines], ends[:-1]
+
+
+def read_text(text):
+    target = float(re.search(r"Fastest to validation loss ([\d.]+),", text)[1])
+    return target, *read_ranges(re.findall(r"^  (\S+ \S+ to \S+ \S+) +(.+?)(?:  .*)?$", text, re.MULTILINE))
+
+
+def read_page(page):
+    conclusion = html.unescape(re.search(r'<div id="conclusion">(.*?)</div>', page, re.DOTALL)[1])
+    target = float(re.search(r"Fastest to validation loss ([\d.]+),", conclusion)[1])
+    return target, *read_ranges(re.findall(r">([^<>]+)</dt><dd><b>(.+?)</b>", conclusion))
+
+
+def read_chart(page):
+    targets = json.loads(re.search(r'id="data".*?>(.*?)</script>', page, re.DOTALL)[1])["targets"]
+    stop = targets["stops"][targets["start"]]
+    return stop["loss"], [one["names"][0] for one in stop["ranges"]], [one["high"] for one in stop["ranges"][:-1]]
+
+
+def read_figure(axes):
+    """Return the winners by the color of each shaded range, because narrow ones have no name."""
+    [legend] = axes.figure.legends
+    entries = zip(legend.legend_handles, legend.get_texts(), strict=True)
+    names = {to_hex(line.get_color()): text.get_text().replace("\n", " ") for line, text in entries}
+    shaded = [patch for patch in axes.patches if patch.get_gid() == "range"]
+    target = float(re.search(r"loss ([\d.]+)", axes.get_ylabel())[1])
+    return target, [names[to_hex(one.get_facecolor())] for one in shaded], [one.get_x() for one in shaded[1:]]
+
+
+def read_csv(path):
+    return list(csv.DictReader(path.read_text("utf-8").splitlines()))
+
+
+def find_winner(answer, rate):
+    _, winners, crossovers = answer
+    return winners[sum(crossover < rate for crossover in crossovers)]
+
+
+@pytest.mark.exhaustive(keep=["2", "5"])  # with and without a shared target
+@pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed != 2)) for seed in range(8)])
+def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):
+    draw = random.Random(seed)
+    # With every second seed, only the baseline reaches its own final loss.
+    is_shared = seed % 2 == 0
+    floors = [1.0, *(draw.uniform(1.2, 1.4) if is_shared else draw.uniform(0.7, 0.9) for _ in range(2))]
+    folder = tmp_path / "runs"
+    runs = {
+        label: plan_run(folder, label, draw.uniform(0.02, 0.03), floor)
+        for label, floor in zip(OPTIMIZERS, floors, strict=True)
+    }
+    # More bandwidths are stored under other settings than the report asks for.
+    simdist.retime(folder, {"network.latency": "1ms", "network.bandwidth": [1e5, 1e6, 1e7, 1e9]})
+    request = REQUESTS[(seed // 2 + 1) % len(REQUESTS)]
+    grid = {"network.bandwidth": RATES, **{key: [value] for key, value in request.items()}}
+    drawn = {}
+
+    def draw_main_figures(comparison, *_):
+        drawn.update({one.name: one for one in figures.draw_selected(comparison, ["time_vs_bandwidth"], None)})
+        return [*drawn.values()]
+
+    report_quickly(monkeypatch)
+    share_one_site_plans(monkeypatch)
+    monkeypatch.setattr(html_report, "draw_all", draw_main_figures)
+    prepare_report_runs([folder], folder, NO_SITES, {}, grid, print)
+    capsys.readouterr()
+    data = report_command([folder], None, csv=tmp_path / "csv", retime=grid)
+    page = (folder / "report.html").read_text("utf-8")
+    stated = [row for row in read_csv(tmp_path / "csv" / "assumptions.csv") if row["assumption"] == "as stated"]
+    results = simdist.load(*(run.folder for run in runs.values())).retime(grid)
+    frame = results.fastest()
+    assert all(span in data["conclusion"] and "bit/s" in span for span in frame["range"])
+    for method, note in zip(frame["method"], frame["note"], strict=True):
+        assert (method.partition(",")[0] in note) == ("one site" in method)
+
+    answer = (data["target"]["loss"], [one["methods"][0] for one in data["fastest"]], [])
+    target, winners, crossovers = answer
+    crossovers += [one["to"] for one in data["fastest"][:-1]]
+    assert len(winners) > 1
+    assert ("baseline_loss" in data["target"]) == is_shared
+    outputs = {
+        "text": read_text(capsys.readouterr().out),
+        "conclusion": read_text(data["conclusion"]),
+        "page": read_page(page),
+        "chart": read_chart(page),
+        "figure": read_figure(drawn["time_vs_bandwidth"].figure.axes[0]),
+        "csv": (
+            float(stated[0]["target"].split()[-1]),
+            [normalize(row["fastest"]) for row in stated],
+            [float(row["to"]) for row in stated[:-1]],
+        ),
+        "frame": (frame.target[0], [*frame.method], [*frame.to[:-1]]),
+        "plot": read_figure(results.plot.time_vs_bandwidth()),
+        "speedup": read_figure(results.plot.speedup_vs_bandwidth()),
+    }
+    pyplot.close("all")
+    for name, output in outputs.items():
+        digits = 0.05 if name in ("text", "conclusion", "page") else 1e-6
+        assert output == (pytest.approx(target, rel=5e-4), winners, pytest.approx(crossovers, rel=digits)), name
+
+    # Tables name a winner at each bandwidth.
+    times = read_csv(tmp_path / "csv" / "times.csv")
+    latex = read_latex([folder], grid, capsys)
+    seconds = results.time_to_target()
+    assert {*seconds.target} == {target}
+    best = [row for row in data["winners"] if row["question"].startswith(f"first to loss {target:.4g},")]
+    for at, (rate, column) in enumerate(zip(RATES, ("1 Mbit/s", "100 Mbit/s", "10 Gbit/s"), strict=True)):
+        expected = find_winner(answer, rate)
+        assert min(times, key=lambda row: float(row[column]))["method"] == best[at]["ahead"] == expected
+        assert min(latex, key=lambda row: float(row[at - 3].replace(",", "")))[0] == expected
+        for row in (row for row in times if row["method"] in runs):
+            retimed = retime_to_target(runs[row["method"]], target, rate, request)
+            [own] = seconds.seconds[(seconds.method == row["method"]) & (seconds.bandwidth == rate)]
+            assert float(row[column]) == pytest.approx(retimed) == own
+
+    def simulate(label, rate):
+        return retime_to_target(runs[label], target, rate, request) if label in runs else data["one_site"]["seconds"]
+
+    for (below, above), rate in zip(pairwise(winners), crossovers, strict=True):
+        assert simulate(below, rate / 1.03) < simulate(above, rate / 1.03)
+        assert simulate(below, rate * 1.03) > simulate(above, rate * 1.03)
+
+
+def read_latex(paths, grid, capsys):
+    """Return the cells of each row of the table for a paper."""
+    print_latex(paths, retime=grid)
+    body = capsys.readouterr().out.partition("\\midrule\n")[2].partition("\\bottomrule")[0]
+    return [[cell.strip(" \\") for cell in line.split("&")] for line in body.splitlines()]
+
+
+@pytest.mark.slow
+def test_a_report_leaves_no_figure_of_an_earlier_target(write_run, tmp_path, monkeypatch):
+    keep_figures(monkeypatch, "*_vs_bandwidth")
+    write_run("a", retimed=RATES)
+    write_run("b", optimizer="dion", floor=1.3, sent=1e5, retimed=RATES)
+    report_command([tmp_path], None)
+    shared = tmp_path / "figures" / "shared_time_vs_bandwidth.svg"
+    assert shared.read_bytes() == shared.with_name("time_vs_bandwidth.svg").read_bytes()
+    shutil.copy(shared, shared.with_name("mine.svg"))
+    report_command([tmp_path], None, target=0.5)
+    assert {file.stem for file in shared.parent.glob("*_vs_bandwidth.svg")} == {"loss_vs_bandwidth"}  # needs no target
+    assert shared.with_name("mine.svg").exists()

@@ -1,0 +1,108 @@
+"""Trace summaries for the report: one step, a bounded number of spans, and a graph built from link names."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from simdist.reports.page.step_timeline import (
+    MAX_SPANS,
+    MAX_WORKERS,
+    build_link_graph,
+    extract_timeline,
+    summarize_trace,
+)
+from simdist.storage.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist.storage.trace_reader import TraceEvent
+
+
+def events(workers: int, spans: int, steps: int = 2) -> Iterator[TraceEvent]:
+    """Spans of one second, one after the other; the first of a step is computing."""
+    for tid, name in enumerate(("compute", "shards", WAIT_ROW)):
+        yield {"ph": "M", "name": "thread_name", "pid": 0, "tid": tid, "args": {"name": name}}
+    for worker in range(workers):
+        for at in range(steps * spans):
+            args = {"step": 1 + at // spans, **({"purpose": "grad_reduce"} if at % spans else {})}
+            look = {"name": "forward root", "pid": worker, "tid": int(at % spans > 0), "args": args}
+            yield {"ph": "X", "ts": at * 1e6, "dur": 1e6, **look}
+
+
+@pytest.mark.parametrize(("workers", "spans"), [(1, 3), (3, 5), (64, 4), (20, MAX_SPANS // 4), (1, MAX_SPANS + 1)])
+def test_a_timeline_is_of_one_step_and_small(workers: int, spans: int) -> None:
+    found = extract_timeline([*events(workers, spans)])
+    assert found is not None
+    assert found["step"] == 2
+    assert found["of"] == workers
+    assert len(found["workers"]) <= MAX_WORKERS
+    assert len(found["spans"]) <= MAX_SPANS
+    assert found["length"] == min(spans, MAX_SPANS) * 1e6
+    assert {span[0] for span in found["spans"]} == {*found["workers"]}
+    first = found["spans"][0]
+    assert [found["rows"][first[1]], found["names"][first[2]], found["kinds"][first[3]], *first[4:]] == [
+        "compute", "forward root", "forward", 0.0, 1e6,
+    ]  # fmt: skip
+    assert found["kinds"][1:] == ["gradient reduction"]
+
+
+def test_the_step_in_which_workers_meet_is_drawn_and_waiting_is_what_is_left() -> None:
+    alone: TraceEvent = {"ph": "X", "name": "forward", "pid": 0, "tid": 0, "dur": 1.0}
+    meeting: list[TraceEvent] = [
+        {**alone, "ts": 1.0, "args": {"step": 2}},
+        {**alone, "ts": 2.0, "tid": 1, "args": {"step": 2}},
+    ]
+    others: list[TraceEvent] = [{**alone, "ts": float(step), "args": {"step": step}} for step in (0, 3, 4)]
+    found = extract_timeline([*others, *meeting])
+    assert found is not None
+    assert found["step"] == 2
+    waiting: TraceEvent = {"ph": "X", "name": "wait", "pid": 0, "tid": 2, "ts": 0.0, "dur": 1.0, "args": {}}
+    assert extract_timeline([waiting, *events(1, 0)]) is None
+
+
+def both(*pairs: tuple[str, str]) -> dict[str, float]:
+    return {f"{one}->{other}": 50.0 for pair in pairs for one, other in (pair, pair[::-1])}
+
+
+@pytest.mark.parametrize(
+    ("links", "levels"),
+    [
+        (both(("h2", "s"), ("h10", "s")), [["h2", "h10"], ["s"]]),
+        (both(("a", "x"), ("b", "x"), ("c", "y"), ("d", "y"), ("x", "r"), ("y", "r")), [[*"abcd"], ["x", "y"], ["r"]]),
+        (both(("a", "b"), ("b", "c"), ("c", "a")), [["a", "b", "c"]]),
+        (both(("a", "b")), [["a", "b"]]),
+        ({**both(("a", "s"), ("b", "s")), "s->idle": 0.0}, [["a", "b"], ["s"]]),
+        ({"a<->b": 1.0, "worker0->a inside": 0.0}, [["a", "b"]]),
+    ],
+)
+def test_hosts_stand_below_their_switches(links: dict[str, float], levels: list[list[str]]) -> None:
+    found = build_link_graph(links)
+    assert found is not None
+    assert found["levels"] == levels
+    nodes = [name for level in levels for name in level]
+    drawn = {f"{nodes[one]}{'<->' if way else '->'}{nodes[other]}": load for one, other, way, load in found["links"]}
+    assert drawn == {name: load for name, load in links.items() if load}
+
+
+@pytest.mark.parametrize(
+    "text", [None, "{", '{"traceEvents": [{"ph": "X", "ts": "soon"}]}', '{"traceEvents": [{"ph": "X"}]}', "[]"]
+)
+def test_what_cannot_be_drawn_is_said_and_refuses_no_report(text: str | None, tmp_path: Path) -> None:
+    path = tmp_path / "trace.json"
+    if text is not None:
+        path.write_text(text)
+    found = summarize_trace(path)
+    assert [*found] == ["missing"]
+    assert str(path) in found["missing"]
+
+
+def test_a_trace_without_links_says_why(tmp_path: Path) -> None:
+    path = tmp_path / "trace.json"
+    path.write_text(
+        json.dumps({"traceEvents": [*events(1, 2)], "otherData": {"links": "not drawn: too many", LINK_LOAD_KEY: {}}})
+    )
+    found = summarize_trace(path)
+    assert found["timeline"]
+    assert found["network"] is None
+    assert "not drawn: too many" in found["missing"]
