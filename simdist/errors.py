@@ -133,9 +133,3 @@ def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
         frame = frame.f_back
         level += 1
     warnings.warn(message, category, stacklevel=level)
-
-
-def warn_deprecated(old: str, new: str) -> None:
-    """Warn that ``old`` is a deprecated spelling of ``new``."""
-    # Python hides DeprecationWarning outside __main__, which includes every file that `simdist run` loads.
-    warn_caller(f"{old} is deprecated; use {new}", FutureWarning)

@@ -35,19 +35,21 @@ COMMON_MODULES = {
     "user_frames",
 }
 
-#: Outside the layers: it may import any package, but never in a cycle.
-COMPAT = "compat"
 
-#: The only modules that import it, by the kind of old input that enters there.
-COMPAT_BOUNDARIES = {
-    "imports": "__init__",
-    "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
-    "communication/algorithms/nccl communication/algorithms/double_binary_tree timing/compute/settings",
-    "folders": "storage/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
-    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty reports/compare/unsent_averages "
-    "runs/sweep/naming runs/user_code",
-    "checkpoints": "storage/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
-    "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
+#: Only this package knows earlier releases. It may import any package, but never in a cycle.
+MIGRATION = "simdist/storage/migration/"
+#: Its one module that loads torch, which only the code that restores workers imports.
+STATE_MIGRATION = "simdist/storage/migration/checkpoint_states.py"
+
+#: The only modules that import the migration, by what they read.
+MIGRATION_CALLERS = {
+    "settings": "storage/schemas storage/run_reader scenario/loading scenario/stored_models runs/sweep/runner "
+    "runs/sweep/sweep_file",
+    "checkpoints": "storage/checkpoints storage/recorder runs/checkpointing runs/resume runs/resharding "
+    "runs/final_parameters",
+    "recordings": "runs/retime/replay runs/retime/runner reports/compare/unsent_averages "
+    "reports/simulation/required_bandwidth commands/report_command",
+    "measurements": "scenario/method_profiles",
 }
 
 #: The packages that each package may import, besides ``COMMON_MODULES``. They must be listed before it.
@@ -197,7 +199,7 @@ UNPORTABLE_FUNCTIONS = re.compile(
 
 #: The files that may read the wall clock, because they drive a run or wait for other processes.
 WALL_TIME = (
-    "simdist/compat/record_runs.py",  # formats the date of a file, and reads no clock
+    "simdist/storage/migration/data_hashes.py",  # formats the date of a file, and reads no clock
     "simdist/engines/ipc/torch_transport.py",  # states timeouts, and reads no clock
     "simdist/machine/cpu_load.py",
     "simdist/machine/import_times.py",  # compares with the dates of files
@@ -326,7 +328,7 @@ def loaded_by(module: str) -> dict[str, str]:
 
 
 def test_tables_name_existing_files() -> None:
-    assert {get_package(file) for file in FILES} == {*PACKAGES, *COMMON_MODULES, COMPAT, "__init__", "__main__"}, (
+    assert {get_package(file) for file in FILES} == {*PACKAGES, *COMMON_MODULES, "__init__", "__main__"}, (
         "a package needs a line in PACKAGES"
     )
     patterns = [pattern for users in LIBRARY_USERS.values() for pattern in users]
@@ -352,7 +354,7 @@ def test_imports_follow_the_package_table() -> None:
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
             # The package `contrib` itself is only a table of names.
-            if package == COMPAT or within(module, {COMPAT}) or (package, module) == ("settings", "contrib"):
+            if file.startswith(MIGRATION) or (package, module) == ("settings", "contrib"):
                 continue
             allowed = (
                 {"__version__", "files"} | COMMON_MODULES
@@ -378,7 +380,7 @@ def test_private_members_stay_in_their_package() -> None:
                 elif isinstance(node.ctx, ast.Store):
                     name = node.attr
             if name and re.fullmatch(r"_[a-z]\w*", name) and name not in LIBRARY_MEMBERS:
-                owners.setdefault(name, {COMPAT}).add(get_package(file))
+                owners.setdefault(name, set()).add(get_package(file))
     wrong = [
         f"{file}:{line}: {name}"
         for name, file, line in uses
@@ -393,10 +395,11 @@ def test_only_one_function_tells_built_in_classes_from_others() -> None:
     ]
 
 
-def test_compat_is_imported_only_at_the_boundaries() -> None:
-    outside = [file for file in FILES if get_package(file) != COMPAT]
-    importers = {file for file in outside for one in imports_of(file) if within(one.module, {"simdist.compat"})}
-    assert importers == {f"simdist/{name}.py" for names in COMPAT_BOUNDARIES.values() for name in names.split()}
+def test_only_readers_of_stored_data_import_the_migration() -> None:
+    outside = [file for file in FILES if not file.startswith(MIGRATION)]
+    migration = {"simdist.storage.migration"}
+    importers = {file for file in outside for one in imports_of(file) if within(one.module, migration)}
+    assert importers == {f"simdist/{name}.py" for names in MIGRATION_CALLERS.values() for name in names.split()}
 
 
 def test_modules_have_no_cycle() -> None:
@@ -416,7 +419,7 @@ def test_modules_have_no_cycle() -> None:
 def test_package_does_not_load_torch(package: str) -> None:
     wrong = []
     for module, file in MODULES.items():
-        found = loaded_by(module) if get_package(file) == package else {}
+        found = loaded_by(module) if get_package(file) == package and file != STATE_MIGRATION else {}
         if name := next((name for name in found if within(name, ["torch"])), ""):
             way = [name]
             while found[way[-1]]:

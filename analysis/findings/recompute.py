@@ -50,7 +50,7 @@ LOW_RANK, PAPER_EF = "Orth-Dion (momentum)", "Orth-Dion (paper EF)"
 CONTESTANTS = ["AdamW", "Muon", "Dion", PAPER_EF, LOW_RANK]
 #: simulated bandwidths that get a table column
 SHOWN = [mbit * 10**6 for mbit in (10, 30, 100, 300, 1000, 10000)]
-#: by bandwidth of the slow link, Muon's steps in the time that low rank takes under ``compute.fit=3``
+#: by bandwidth of the slow link, Muon's steps in the time that low rank takes if updates run as fused kernels
 EQUAL_STEPS = {10_000_000: 94, 300_000_000: 132}
 
 

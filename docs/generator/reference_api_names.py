@@ -136,7 +136,7 @@ INTERNAL_MEMBERS = {
     "review_parameters review_slicing",
     "Assignment": "placement map_stack",
     "Axis": "take label from_rank one_hop mean_request all_gather_request reduce_scatter_request labelled",
-    "ComputeSettings": "operator_model typical_rate fuses_loss eager_costs can_enable_tf32",
+    "ComputeSettings": "operator_model typical_rate fuses_loss can_enable_tf32",
     "Decoder": "describe_expert_split",
     "FactorExchangeSettings": "encodes_factors",
     "Job": "streams evaluates_shards pads_stacks secondary_shards",

@@ -94,7 +94,6 @@ class PowerSGD(Compression):
     warm_start: bool = True
     matrices: Literal["shard", "whole"] = "shard"
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"matrices"})
     residuals: ClassVar[tuple[str, ...]] = ("error",)
 
     @property

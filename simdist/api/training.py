@@ -18,7 +18,7 @@ from simdist.machine.terminal import print_notice
 from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.progress import Progress
-from simdist.runs.reruns import keep_stored_padding, warn_of_rerun
+from simdist.runs.reruns import warn_of_rerun
 from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster
@@ -99,7 +99,7 @@ def run(
             folder = _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track)
         else:
             if not isinstance(scenario, Scenario):
-                scenario = keep_stored_padding(load_scenario(str(scenario)), scenario)
+                scenario = load_scenario(str(scenario))
             resolved = placement.place(scenario, changes)
             check_retiming(resolved, networks)
             from simdist.runs import runner

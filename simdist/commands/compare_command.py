@@ -27,7 +27,7 @@ from simdist.reports.summary_tables.sweep import build_sweep_tables
 from simdist.settings.units import format_size, format_time
 from simdist.storage.config_diff import diff_configs
 from simdist.storage.imported_losses import describe_files
-from simdist.storage.numerics import infer_revision
+from simdist.storage.numerics import get_latest_revision
 from simdist.storage.run_reader import Run, align_runs, read_retimed_run, read_run
 from simdist.storage.stored_mesh import BUBBLES_NOTE, has_pipeline
 
@@ -131,7 +131,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         ],
         "hashes": {title: {"a": a, "b": b, "same": a == b} for title, (a, b) in hashes.items()},
         "losses_differ_from_step": first_difference,
-        "numerics_revisions": [infer_revision(run.training_environment) for run in (first, second)],
+        "numerics_revisions": [get_latest_revision(run.training_environment) for run in (first, second)],
         "notices": notices,
         "machine": {key: list(pair) for key, pair in machines.items()},
     }

@@ -41,8 +41,8 @@ from simdist.planner.notes import list_plan_notes
 from simdist.planner.remedies import find_remedy
 from simdist.planner.site_selection import SubsetPlan, has_unequal_sites, plan_best_site, plan_best_subset
 from simdist.runs.measured_step import MeasuredStep
-from simdist.runs.reruns import keep_planned_overlap
 from simdist.runs.sites import SiteLayout
+from simdist.runs.sweep.runner import diff_saved_scenario
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import describe_uncrossed_bandwidth, explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
@@ -119,8 +119,6 @@ def plan_command(
         from simdist.commands.plan_losses import import_command
 
         return import_command(points, out, tokens)
-    if out is not None and len(points) > 1:
-        points = {name: keep_planned_overlap(scenario, out / name) for name, scenario in points.items()}
     # A saved plan has the times that `simdist retime` gives it, to the bit.
     simulators = SimulatorCache(shortcuts=out is None)
     plan_point = _make_estimator(points, simulators)
@@ -317,8 +315,7 @@ def _check_folder(folder: Path, scenario: Scenario) -> None:
     """Raise InputError unless a folder is vacant or contains the estimate for this scenario."""
     if is_vacant(folder):
         return
-    file = folder / "scenario.yaml"
-    if detect_folder_kind(folder) != "plan" or file.read_text(encoding="utf-8") != scenario.to_yaml():
+    if detect_folder_kind(folder) != "plan" or diff_saved_scenario(folder, scenario.to_dict()):
         raise InputError(
             f"--out: got {str(folder)!r}, which contains something other than this point's plan; choose another "
             "--out, or delete the folder"

@@ -40,9 +40,9 @@ from simdist.reports.summary_tables.latex_summary import paper_table
 from simdist.reports.summary_tables.scaling import build_scaling_table
 from simdist.reports.summary_tables.sweep import build_sweep_tables
 from simdist.reports.summary_tables.utilization import UtilizationTable
-from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.scenario.overrides import parse_set
 from simdist.storage.labels import list_labels, quote_label
+from simdist.storage.migration.recordings import MISSING_COSTS_NOTE
 from simdist.studies.comparison import build_comparison, note_partial_settings
 from simdist.studies.report_cache import load_utilization
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import Literal
 
 from pydantic import model_validator
 
@@ -59,8 +59,6 @@ class EngineSettings(Settings):
     lockstep: bool | None = None
     streaming: bool | None = None
     driver_builds: bool | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"streaming", "transport", "driver_builds"})
 
     @model_validator(mode="after")
     def _reject_inapplicable_keys(self) -> EngineSettings:

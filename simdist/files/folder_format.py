@@ -1,7 +1,6 @@
-"""The format version of run folders, stored as ``format_version`` in ``environment.json``.
+"""The format version of run folders, stored as ``format_version`` in ``environment.json`` and in files of settings.
 
-Formats 1 (commit b096ffa) and 2 (commit 2592e72) did not store it. A folder of several runs (a sweep, study or tuning)
-has no version of its own, because different releases may have added its runs.
+The runs in one folder (a sweep, study or tuning) can differ in it, because different releases may have added them.
 """
 
 from __future__ import annotations
@@ -14,7 +13,8 @@ from typing import Any
 from simdist.errors import InputError
 
 #: Increase this when an earlier release would misread a new folder.
-FORMAT_VERSION = 7
+FORMAT_VERSION = 8
+FORMAT_KEY = "format_version"
 #: The folder of a study that holds its rungs, each of which is a study of its own.
 RUNGS_FOLDER = "rungs"
 
@@ -23,18 +23,13 @@ class NewerFormatError(InputError):
     """A folder is intact, but needs a later release of simdist."""
 
 
-def infer_format(environment: Mapping[str, Any]) -> int:
-    """Return the format of a folder, given the contents of its ``environment.json``."""
-    return int(environment.get("format_version", 2 if "scenario_sha256" in environment else 1))
-
-
 def check_format(file: Path, contents: Mapping[str, Any]) -> None:
-    """Raise :class:`NewerFormatError` if a JSON file declares a format that this release cannot read."""
-    version = contents.get("format_version")
+    """Raise :class:`NewerFormatError` if a stored file declares a format that this release cannot read."""
+    version = contents.get(FORMAT_KEY)
     if isinstance(version, int) and version > FORMAT_VERSION:
         raise NewerFormatError(
             f"{file}: got format_version {version}; expected at most {FORMAT_VERSION}. A newer simdist wrote this "
-            "folder: upgrade simdist to open it"
+            "file: upgrade simdist to open it"
         )
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import ClassVar, Literal
+from typing import Literal
 
 from pydantic import model_validator
 
-from simdist.compat.exact_chunks import MAX_EXACT_WORKERS
 from simdist.network.array_types import Floats
 from simdist.network.bandwidth_variation import CombinedVariation, Jitter, Outage, OutageVariation, Variation
 from simdist.network.flow_simulator import WindowLimit
@@ -27,6 +26,8 @@ _DEFAULT_MTU = 1500
 
 #: The dotted key of the setting that comparisons make equal for all methods.
 CONNECTIONS_KEY = "network.parallel_connections"
+#: Up to this many workers, messages are timed by their exact sizes by default.
+MAX_EXACT_WORKERS = 64
 
 
 class LinkSettings(Settings):
@@ -61,9 +62,6 @@ class LinkSettings(Settings):
         exact_chunks: whether every message is timed by its exact size. Otherwise, the chunks of a round that differ by
             one byte are all timed as the longer ones, which is much faster. None means true up to 64 workers. Byte
             counts are exact either way.
-        ideal_owners: whether ``gloo`` and ``nccl`` run a collective with unequal owners as one ideal ring or exchange,
-            instead of the calls that ``simdist.optim`` makes. Runs of simdist 0.7 keep their times this way. None
-            means false for later runs.
     """
 
     speed: PositiveFloat | None = None
@@ -83,9 +81,6 @@ class LinkSettings(Settings):
     trace: BandwidthTrace | None = None
     outages: tuple[Outage, ...] = ()
     exact_chunks: bool | None = None
-    ideal_owners: bool | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"wan_window", "exact_chunks", "ideal_owners"})
 
     @model_validator(mode="after")
     def _check_link_settings(self) -> LinkSettings:

@@ -137,7 +137,6 @@ class Network:
         long_distance_mask: marks long-distance links between switches. A host's NIC does not reveal their bandwidth.
         has_latency: whether any link or setting delays a message.
         evens_chunks: whether messages that differ by one byte are timed as equal.
-        ideal_owners: whether collectives with unequal owners ignore the calls that a library needs for them.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
         parallel_connections: connections over which each transfer is spread.
         route_results: a cache for results that follow from the routes, shared by networks that differ only in rates.
@@ -195,7 +194,6 @@ class Network:
         self._window_over = settings.window_over
         self._windows: dict[float, WindowLimit] = {}
         self.evens_chunks = settings.evens_chunks(len(self.hosts))
-        self.ideal_owners = bool(settings.ideal_owners)
         self.first_window = settings.first_window
         self.parallel_connections = settings.parallel_connections or 1.0
         # A RouteFinder searches on demand and so changes its own state; each thread needs its own.

@@ -98,7 +98,6 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     scale: Scale = "none"
     form: Literal["paper", "momentum"] = "paper"
 
-    saved_if_changed: ClassVar[frozenset[str]] = LowRankOptimizer.saved_if_changed | {"form"}
     dependent_keys: ClassVar[Mapping[str, tuple[str, ...]]] = {"form": tuple(_MOMENTUM_FORM)}
 
     @model_validator(mode="before")

@@ -36,14 +36,12 @@ class StackAxis:
     stacked workers omit such ranks. ``part`` and ``wire`` are those of :class:`simdist.program.Axis`.
 
     Attributes:
-        sent: the number of matrices that are sent: ``filled``, or ``count`` if ``mesh.send_padding`` covers the axis.
+        sent: the number of matrices that are sent: ``filled``, or ``count`` with ``mesh.send_padding``.
         axis: the mesh axis, for collectives on ``sent`` matrices. It logs the share of their bytes that is padding.
     """
 
     def __init__(self, axis: Axis, filled: int, count: int, worker: Worker) -> None:
-        padded_axes = axis.label.options.sends_padding
-        sends_padding = parse_axis(axis.name)[0] != "replicas" if padded_axes == "shards" else padded_axes
-        self.sent = count if sends_padding else filled
+        self.sent = count if axis.label.options.sends_padding else filled
         self.axis = axis.labelled(replace(axis.label, padding=1 - filled / count)) if self.sent > filled else axis
         self._count = count
         self._each = -(-count // axis.size)

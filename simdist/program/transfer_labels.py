@@ -36,11 +36,11 @@ class ExchangeOptions(NamedTuple):
     Attributes:
         one_hop: Whether two replicas average by swapping whole tensors instead of running an all-reduce.
         sends_padding: Whether padding is sent too. An optimizer divides same-shaped weight matrices evenly among ranks,
-            so it pads 6 matrices on 4 ranks with 2 all-zero matrices. ``"shards"`` sends it only within a replica.
+            so it pads 6 matrices on 4 ranks with 2 all-zero matrices.
     """
 
     one_hop: bool = False
-    sends_padding: bool | Literal["shards"] = False
+    sends_padding: bool = False
 
 
 DEFAULT_OPTIONS = ExchangeOptions()

@@ -186,7 +186,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         secondary_shards=scenario.mesh.shape.secondary_shards,
         gradient_sync=scenario.mesh.gradient_sync,
         batched=scenario.mesh.matrix_batches == "owners",
-        pads_stacks=bool(scenario.mesh.exchange_options.sends_padding),
+        pads_stacks=scenario.mesh.exchange_options.sends_padding,
         uniform=scenario.lockstep,
         vectors_apart=scenario.wire.vectors is not None,
         evaluate_every=scenario.evaluation.every,

@@ -10,8 +10,6 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.communication.event_log import EventLog
-from simdist.compat.checkpoint_manifests import OLD_FORMATS
-from simdist.compat.resumed_inputs import record_migration, upgrade_saved_scenario
 from simdist.engines.checkpoint_state import META, SerializedBlock, load_plain_data
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
 from simdist.errors import InputError, ProgramError, RunError, format_command
@@ -21,6 +19,8 @@ from simdist.settings.registry import hash_loaded_files
 from simdist.storage.atomic import is_disk_full
 from simdist.storage.checkpoints import Checkpoint, CheckpointManager, RunHistory
 from simdist.storage.config_diff import diff_configs
+from simdist.storage.migration.added_keys import adopt_added_keys
+from simdist.storage.numerics import TIMING_REVISION
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -135,7 +135,7 @@ class RunCheckpointer:
         return checkpoint
 
     def _find_differences(self, checkpoint: Checkpoint, step: int | None = None) -> list[str]:
-        saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
+        saved = adopt_added_keys(checkpoint.scenario, self._scenario.to_dict())
         lockstep = not isinstance(checkpoint.recorded.program, EventLog)
         saved = saved | {"engine": saved["engine"] | {"lockstep": lockstep}}
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
@@ -164,7 +164,7 @@ class RunCheckpointer:
         total = self._scenario.steps
 
         def can_continue(checkpoint: Checkpoint) -> bool:
-            steps = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())["steps"]
+            steps = checkpoint.scenario["steps"]
             log = checkpoint.recorded.program
             begun = checkpoint.step
             if steps != total and isinstance(log, EventLog):
@@ -252,30 +252,31 @@ class RunCheckpointer:
         """
         settings = self._scenario.to_dict()
         states = self._host.convert_states(checkpoint, engine)
-        saved = upgrade_saved_scenario(checkpoint, settings)
-        change = describe_mesh_change(saved, settings, checkpoint.step, [*states.mesh_notes])
+        change = describe_mesh_change(checkpoint.scenario, settings, checkpoint.step, [*states.mesh_notes])
         replay(checkpoint.recorded, change)
         if change is not None:
             listed = ", ".join(f"{key} from {old} to {new}" for key, (old, new) in change.settings.items())
             self._log("; ".join([f"after step {checkpoint.step}, changing {listed}", *change.notes]))
         engine.restore(states.parts, checkpoint.step)
-        if checkpoint.format not in OLD_FORMATS:
-            self.check_times(checkpoint, record)
-            return
-        before, now = (
-            rows[-1]["simulated_seconds"] for rows in (checkpoint.recorded.steps, record.session.recorder.steps)
-        )
-        notes = [*states.format_notes]
-        if not math.isclose(before, now):
-            notes.append(f"the completed steps were retimed from {before:.6g} to {now:.6g} simulated seconds")
-        for note in record_migration(checkpoint, notes):
+        for note in states.format_notes:
             self._log(f"warning: checkpoint format {checkpoint.format}: {note}")
+        self.check_times(checkpoint, record)
 
     def check_times(self, checkpoint: Checkpoint, record: RunRecord) -> None:
         """Raise InputError if the simulated clock of the restored run, ``record``, differs from that in ``checkpoint``.
 
-        The check is skipped if the network, compute or overlap settings were changed.
+        The check is skipped if the network, compute or overlap settings were changed. If the timing model has changed,
+        the completed steps keep their new times, and a note says so.
         """
+        if checkpoint.timing_revision != TIMING_REVISION:
+            rows = (checkpoint.recorded.steps, record.session.recorder.steps)
+            before, after = (own[-1]["simulated_seconds"] if own else 0.0 for own in rows)
+            if not math.isclose(before, after):
+                self._log(
+                    f"note: the current timing model retimes the completed steps from {before:.6g} to {after:.6g} "
+                    "simulated seconds"
+                )
+            return
         now = self._scenario.to_dict()
         is_equal = all(now[key] == checkpoint.scenario.get(key) for key in TIMING_SECTIONS)
         is_reordered = "network.regions" in diff_configs(checkpoint.scenario, now)
@@ -283,8 +284,7 @@ class RunCheckpointer:
         if is_equal and not is_reordered and not _are_close(record.clock_state, checkpoint.clock, tolerance):
             raise InputError(
                 f"checkpoint {checkpoint.folder}: the simulated times of its {checkpoint.step} steps have changed "
-                "since it was written; expected the same version of simdist (see environment.json) and unchanged "
-                "network and compute files (traces, profiles)"
+                "since it was written; expected unchanged network and compute files (traces, profiles)"
             )
 
 

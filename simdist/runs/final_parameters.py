@@ -11,8 +11,6 @@ import torch
 from torch import Tensor
 
 from simdist.communication.event_log import EventLog
-from simdist.compat.checkpoint_states import upgrade_states
-from simdist.compat.transformers_runs import find_model_overrides
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at
 from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_event_engine, build_job, build_task
@@ -24,6 +22,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
 from simdist.storage.checkpoints import CheckpointManager
+from simdist.storage.migration.checkpoint_states import upgrade_states
 from simdist.storage.model_files import ADAPTER_FILE
 from simdist.storage.schemas import read_summary
 from simdist.workloads.lora import load_adapter
@@ -88,7 +87,7 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
             f"got {str(folder)!r}, whose workers were saved beyond its last step {steps}; expected a run that has a "
             "final model. simdist.resume(run, on_step=lambda row: True) stops it with one after the next step"
         )
-    scenario = restore_model(override(scenario, find_model_overrides(folder, scenario.to_dict())), folder)
+    scenario = restore_model(scenario, folder)
     if not scenario.engine.stacked:  # states are saved per worker, so the inline engine can load them
         scenario = _select_inline(scenario, scenario.engine.device)
     if not torch.cuda.is_available():  # a GPU run's checkpoint also loads on the CPU

@@ -22,7 +22,6 @@ from simdist.runs.process_memory import count_parameter_bytes
 from simdist.runs.resharding import ConvertedStates, convert_states
 from simdist.runs.start_state import StartState, describe_start
 from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import describe_model
 from simdist.schedules import Job
 from simdist.storage.checkpoints import Checkpoint
@@ -77,8 +76,8 @@ class JobHost(ABC):
         """Return ``function(scenario, job, ...)``. The function, its arguments and its result must be picklable."""
 
     @abstractmethod
-    def pad_stacks(self, overrides: Mapping[str, Any]) -> None:
-        """Pad the stacks as a stored run did, and apply the ``overrides`` that say whether the padding is sent."""
+    def pad_stacks(self) -> None:
+        """Pad the stacks as they are in the checkpoint that the run continues."""
 
     @abstractmethod
     def build_engine(self, ray_address: str | None, squeeze: bool, checkpoint: Checkpoint | None) -> Engine:
@@ -119,8 +118,7 @@ class LocalJobHost(JobHost):
     def call(self, function: Callable[Concatenate[Scenario, Job, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         return function(self.scenario, self.job, *args, **kwargs)
 
-    def pad_stacks(self, overrides: Mapping[str, Any]) -> None:
-        self.scenario = override(self.scenario, overrides)
+    def pad_stacks(self) -> None:
         self.job = replace(self.job, pads_stacks=True)
         self.outline = replace(self.outline, pads_stacks=True)
 

@@ -28,7 +28,6 @@ from simdist.runs.start_state import check_libraries, pin_commits
 from simdist.runs.streaming_choice import Capacities
 from simdist.runs.user_state import get_store_name
 from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
 from simdist.schedules import Job
 from simdist.storage.checkpoints import Checkpoint, RunHistory
 from simdist.storage.operation_log import ProgramFile
@@ -44,10 +43,10 @@ class _NodeJob:
 
     Args:
         inputs: with a ``start`` if the job was built before, and must be the same again.
-        padding: the overrides with which its stacks were padded, if they were.
+        is_padded: whether its stacks were padded.
     """
 
-    def __init__(self, inputs: DriverInputs, padding: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, inputs: DriverInputs, is_padded: bool = False) -> None:
         self._config = inputs.config
         try:
             with inputs.explain_errors():
@@ -59,8 +58,8 @@ class _NodeJob:
         except InputError as error:
             raise error.with_message(self._config.restore_paths(str(error))) from error
         self.host = LocalJobHost(scenario, job, format_node_name())
-        if padding is not None:
-            self.host.pad_stacks(padding)
+        if is_padded:
+            self.host.pad_stacks()
         self.drop_model()
 
     def describe(self) -> tuple[JobOutline, str]:
@@ -73,8 +72,8 @@ class _NodeJob:
     def call(self, function: Callable[..., T], args: Sequence[Any], kwargs: Mapping[str, Any]) -> T:
         return function(self.host.scenario, self.host.job, *args, **kwargs)
 
-    def pad_stacks(self, overrides: Mapping[str, Any]) -> None:
-        self.host.pad_stacks(overrides)
+    def pad_stacks(self) -> None:
+        self.host.pad_stacks()
 
     def drop_model(self) -> None:
         self.model = LocalFinalModel(self.host.job.task, {})
@@ -137,12 +136,10 @@ class RemoteJobHost(JobHost):
     def measure_remote_memory(self) -> int:
         return self._node.call(lambda job: peak_rss_bytes())
 
-    def pad_stacks(self, overrides: Mapping[str, Any]) -> None:
-        self._node.call(_NodeJob.pad_stacks, overrides)
-        self._node.make = partial(_NodeJob, self._inputs, overrides)
-        self.scenario = override(self.scenario, overrides)
+    def pad_stacks(self) -> None:
+        self._node.call(_NodeJob.pad_stacks)
+        self._node.make = partial(_NodeJob, self._inputs, is_padded=True)
         self.outline = replace(self.outline, pads_stacks=True)
-        self._inputs = replace(self._inputs, config=replace(self._inputs.config, data=self.scenario.to_dict()))
 
     def build_engine(self, ray_address: str | None, squeeze: bool, checkpoint: Checkpoint | None) -> Engine:
         def plan(blocks: list[range], capacities: Capacities) -> tuple[ActorSetup, str | None]:

@@ -8,17 +8,6 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.exact_chunks import CHUNKS_KEY, find_former_chunks
-from simdist.compat.former_timing import find_former_timing
-from simdist.compat.padded_runs import (
-    PADDING_KEY,
-    find_former_padding,
-    has_old_checkpoints,
-    has_padded_states,
-    has_uneven_stacks,
-)
-from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
-from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
@@ -40,8 +29,9 @@ from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import restore_model
 from simdist.schedules import Job
 from simdist.settings.registry import MAIN
-from simdist.storage.checkpoints import CheckpointManager
+from simdist.storage.checkpoints import CheckpointManager, has_padded_states
 from simdist.storage.launched_scripts import is_launched
+from simdist.storage.migration.data_hashes import explain_old_hash
 from simdist.storage.operation_log import ProgramFile, read_program
 from simdist.storage.output_folder import detect_folder_kind, is_vacant, lock_folder
 from simdist.storage.recorder import Recorder
@@ -93,8 +83,7 @@ def resume(
                 f"{', '.join((*sections, 'mesh', *BATCH_KEYS))}"
             )
     with lock_folder(folder):
-        stored = load_scenario(str(folder / "scenario.yaml"))
-        scenario = override(override(stored, find_bucket_order(read_yaml(folder / "scenario.yaml"))), changes)
+        scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
         try:
             return resume_locked(
                 folder, scenario, progress=progress, ray_address=ray_address, hooks=hooks, changes=changes
@@ -154,34 +143,19 @@ def resume_locked(
             )
     if ray_address is not None and scenario.engine.name != "ray":
         raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
-    scenario = restore_model(override(scenario, find_former_defaults(folder, scenario.to_dict())), folder)
+    scenario = restore_model(scenario, folder)
     environment = read_json(folder / "environment.json", Environment)
     scenario = _keep_lockstep(keep_shard_count(scenario, environment), folder)
-    timing = find_former_timing(folder, read_yaml(folder / "scenario.yaml"), scenario.to_dict())
-    scenario = override(scenario, {key: value for key, value in timing.items() if key not in changes})
-    if chunks := find_former_chunks(folder, scenario.to_dict()):
-        scenario = override(scenario, chunks)
-        environment = {**environment, CHUNKS_KEY: True}
     with ExitStack() as resources:
         with show_loading(progress is True):
             pin_user_code(scenario.to_dict())
             host, simulator = resources.enter_context(open_job(pin_commits(scenario), ray_address))
-            environment = _keep_padding(folder, host, environment)
+            if has_padded_states(folder, scenario.mesh.replicas, scenario.mesh.shards):
+                host.pad_stacks()
         environment = _compare_data(folder, host, environment)
         recorder = _prepare_folder(folder, host, environment, summary)
         execute_run(host, simulator, recorder, progress, ray_address, hooks, changes=changes)
     return True
-
-
-def _keep_padding(folder: Path, host: JobHost, environment: Mapping[str, Any]) -> dict[str, Any]:
-    """Make the job pad its stacks if the run's release did, and return the environment that records it."""
-    scenario = host.scenario
-    is_padded = has_old_checkpoints(folder) and host.call(has_uneven_stacks)
-    padding = find_former_padding(folder, scenario) if is_padded else {}
-    scenario = override(scenario, padding)
-    if padding or scenario.mesh.exchange_options.sends_padding or has_padded_states(folder, scenario):
-        host.pad_stacks(padding)
-    return {**environment, **({PADDING_KEY: scenario.mesh.send_padding} if padding else {})}
 
 
 def _compare_data(folder: Path, host: JobHost, environment: Mapping[str, Any]) -> dict[str, Any]:
@@ -238,7 +212,7 @@ def _compare_start(folder: Path, host: JobHost, environment: Mapping[str, Any]) 
         return {**environment, **model}
     if CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:  # every step runs again
         return {**environment, **model, **own.to_environment()}
-    if stored is None:  # an earlier release has started the run, perhaps from another commit
+    if stored is None:  # the run may have started from another commit
         model.get("model", {}).pop("commits", None)
     else:
         host.add_notes(*review_resumed_start(stored, own))

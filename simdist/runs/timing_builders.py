@@ -141,7 +141,7 @@ def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> Com
         contention=compute.lost_share,
         links=compute.sheet.links,
         operators=operators,
-        eager=compute.eager_costs,
+        eager=compute.sheet.eager,
         pass_scale=compute.scale or 1.0,
         host_bytes_per_second=compute.sheet.host_link,
     )

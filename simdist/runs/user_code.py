@@ -22,7 +22,6 @@ from weakref import WeakKeyDictionary
 import torch
 
 from simdist import __version__
-from simdist.compat.import_paths import add_file_keys
 from simdist.errors import join_first
 from simdist.runs.code_hash import Reference, find_references, hash_user_code
 from simdist.runs.dependency_hash import CODE, KINDS, VALUE, find_packages, hash_dependencies, is_user_namespace
@@ -140,8 +139,8 @@ def compare_user_code(environment: Mapping[str, Any], scenario: Mapping[str, Any
     changes = CodeChanges()
     stored = environment.get("dependencies", {})
     same_versions = stored.get("versions") == _describe_versions()
-    stored_hashes = add_file_keys(stored.get("hashes", {}))
-    stored_sources = add_file_keys(environment.get("own_code", {}))
+    stored_hashes = stored.get("hashes", {})
+    stored_sources = environment.get("own_code", {})
     sources = hash_user_code(scenario)
     current = pin_user_code(scenario)
     unrecorded = []

@@ -9,7 +9,7 @@ from typing import Any
 from simdist.errors import InputError
 from simdist.network.topology import Topology
 
-_SOFTWARE_KEYS = frozenset({"software", "attention_kernel", "fit", "loss_chunks", "fused_optimizer", "contention"})
+_SOFTWARE_KEYS = frozenset({"software", "attention_kernel", "loss_chunks", "fused_optimizer", "contention"})
 #: Maps each section to its selector key (which picks the class) and to the keys that all its classes share.
 SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "workload": ("name", frozenset()),

@@ -5,18 +5,18 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from simdist.engines.settings import EngineSettings
-from simdist.files.yaml_io import dump_yaml
 from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName, Label
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting, check_overlap_source
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Coerced, NonNegativeInt, PositiveInt, Settings
+from simdist.storage.schemas import dump_settings
 from simdist.storage.step_columns import RESERVED_COLUMNS
 
 #: The operations that ``--wire`` can encode.
@@ -50,10 +50,6 @@ class ScriptSettings(Settings):
         ranks: with ``shapes_only``, further ranks to run, or ``all``.
         tokens_per_step: the script's global batch, for a curve in ``losses`` that counts tokens.
     """
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"max_steps", "shapes_only", "fast_forward", "ranks", "tokens_per_step"}
-    )
 
     script: str
     args: tuple[str, ...] = ()
@@ -115,8 +111,6 @@ class LaunchSettings(Conditions):
         losses: with ``launch.shapes_only``, a measured loss curve over which the script's steps are repeated.
     """
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"losses"})
-
     name: FolderName = "launch"
     label: Label | None = None
     seed: NonNegativeInt = 0
@@ -173,7 +167,7 @@ class LaunchSettings(Conditions):
     def to_yaml(self) -> str:
         """Return the contents of ``scenario.yaml``."""
         data = self.to_dict()
-        return dump_yaml({key: data[key] for key in ("name", "label", "seed", "launch", *data)})
+        return dump_settings({key: data[key] for key in ("name", "label", "seed", "launch", *data)})
 
 
 _ENGINE_KEYS = {"name", "threads", "actors", "workers_per_actor", "ports"}

@@ -15,7 +15,7 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from simdist.errors import InputError, SimdistError, format_command, trap_exit
-from simdist.files.folder_format import check_folder
+from simdist.files.folder_format import check_folder, check_format
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.machine.default_device import preserve_default_device
@@ -25,6 +25,7 @@ from simdist.scenario.scenario import Scenario, Sweep
 from simdist.scenario.stored_models import restore_model
 from simdist.scenario.validation_errors import format_validation_error, prefix_location, validate_settings
 from simdist.settings.registry import load_file
+from simdist.storage.migration.settings import upgrade_settings
 from simdist.url_redaction import restore_data
 
 __all__ = [
@@ -161,7 +162,7 @@ def _resolve_file(path: str) -> Path:
 
 
 def read_data(path: str) -> dict[str, Any]:
-    """Read a scenario or sweep from a YAML file or folder as plain data, without validating it.
+    """Read a scenario or sweep from a YAML file or folder as plain data in the current format, without validating it.
 
     Raises:
         InputError: if the file is missing or does not contain a mapping.
@@ -172,7 +173,8 @@ def read_data(path: str) -> dict[str, Any]:
     data = restore_data(parse_yaml(read_text(file, "the scenario", "YAML text"), str(file)))
     if not isinstance(data, dict):
         raise InputError(f"{file}: got {data!r}; expected the sections of a scenario, such as 'optimizer:'")
-    return data
+    check_format(file, data)
+    return upgrade_settings(data)
 
 
 def is_study(data: Mapping[str, Any]) -> bool:

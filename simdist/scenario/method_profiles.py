@@ -16,6 +16,7 @@ from pydantic import Field
 from simdist.errors import InputError
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.storage.config_diff import flatten_config
+from simdist.storage.migration.settings import upgrade_settings
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.timing.compute.roofline import OPTIMIZER, ComputeModel
@@ -65,7 +66,9 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
         InputError: if no method has the same passes.
     """
     own = dict(find_work(timed))
-    candidates = [(_compare(own, dict(describe_work(one.scenario))), one) for one in file.methods.values()]
+    candidates = [
+        (_compare(own, dict(describe_work(upgrade_settings(one.scenario)))), one) for one in file.methods.values()
+    ]
     (passes, optimizer, method, layout, _), closest = min(candidates, key=lambda pair: [*map(len, pair[0])])
     if passes:
         raise InputError(

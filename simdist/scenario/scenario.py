@@ -15,11 +15,10 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, field_validator, mo
 
 from simdist.codecs import Cast, native
 from simdist.codecs.config import get_cached_codec
-from simdist.compat.scenarios import pin_release_behavior, pin_sweep_behavior
 from simdist.compute_types import Checkpointing, MatmulDtype, to_matmul_dtype
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
-from simdist.files.yaml_io import dump_yaml
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
 from simdist.machine.limits import SWEEP_POINT_LIMIT
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
@@ -57,6 +56,7 @@ from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind, to_plain_data
+from simdist.storage.schemas import dump_settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
 
@@ -115,7 +115,6 @@ class Scenario(Settings):
 
     #: The kinds of sections whose class is selected by name.
     kinds: ClassVar[tuple[ComponentKind, ...]] = KINDS
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"privacy", "losses"})
 
     name: FolderName = "run"
     label: Label | None = None
@@ -151,8 +150,6 @@ class Scenario(Settings):
 
     #: Whether ``simdist plan`` chooses the number of steps. Overriding ``steps`` clears this, and training ignores it.
     _has_default_steps: bool = False
-
-    _upgrade = model_validator(mode="before")(pin_release_behavior)
 
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:
@@ -247,7 +244,7 @@ class Scenario(Settings):
 
     def to_yaml(self) -> str:
         """Return all settings of the run as YAML text, as stored in its ``scenario.yaml``."""
-        return dump_yaml(self.to_dict())
+        return dump_settings(self.to_dict())
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Scenario:
@@ -256,6 +253,8 @@ class Scenario(Settings):
         Raises:
             InputError: if the data is invalid. The message lists each bad key, its value and the expected value.
         """
+        if isinstance(data, Mapping) and data.get(FORMAT_KEY) == FORMAT_VERSION:  # the parsed text of `to_yaml`
+            data = {key: value for key, value in data.items() if key != FORMAT_KEY}
         return validate_settings(cls, data)
 
 
@@ -275,8 +274,6 @@ class Sweep(Settings):
         at_size: a real model and cluster, on which every report also plans the methods (docs/real_size.md).
     """
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"global_batch", "at_size"})
-
     name: FolderName = "sweep"
     base: Scenario
     methods: dict[Label, dict[str, Any]] = Field(default_factory=dict)
@@ -284,8 +281,6 @@ class Sweep(Settings):
     fixed: dict[str, Any] = Field(default_factory=dict)
     global_batch: PositiveInt | None = None
     at_size: RealSizeSettings | None = None
-
-    _upgrade = model_validator(mode="before")(pin_sweep_behavior)
 
     @field_validator("over")
     @classmethod
@@ -305,7 +300,7 @@ class Sweep(Settings):
 
     def to_yaml(self) -> str:
         """Return the base configuration and the grid of overrides as YAML text, which ``simdist sweep`` reads."""
-        return dump_yaml(to_plain_data(self, KINDS))
+        return dump_settings(to_plain_data(self, KINDS))
 
 
 def torch_dtype(name: str) -> torch.dtype:

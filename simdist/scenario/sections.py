@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, field_validator
 
@@ -75,8 +75,6 @@ class PrecisionSettings(Settings):
     reduce_dtype: DtypeName | None = None
     output_dtype: DtypeName | None = None
     matmul: Literal["fp8"] | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"matmul"})
 
 
 AttackSetting: TypeAlias = Annotated[

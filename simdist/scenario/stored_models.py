@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from simdist.compat.transformers_runs import rebuild_former_config
 from simdist.errors import InputError
+from simdist.storage.migration.transformers_configs import rebuild_former_config
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -72,8 +72,7 @@ class MeshSettings(Settings):
             one equally shaped matrix per participating worker, and three batches are in flight (like Dion there).
         send_padding: whether padding is sent and charged (bytes, compute and planned memory), as in microsoft/dion.
             Each stack of equally shaped matrices is padded with all-zero ones to a multiple of the number of workers
-            that compute its updates. ``shards`` leaves it out only between replicas. Null is true with
-            ``matrix_batches: owners``, and otherwise false.
+            that compute its updates. Null is true with ``matrix_batches: owners``, and otherwise false.
         one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
             all-reduce, and waits for the link's latency once instead of twice. No result is sent back, so a quantizer
             rounds only once. With a low-rank optimizer such as Dion and no sharding, both replicas then orthonormalize
@@ -95,13 +94,9 @@ class MeshSettings(Settings):
     reshard_after_forward: bool | PositiveInt | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
     matrix_batches: Literal["owners"] | None = None
-    send_padding: bool | Literal["shards"] | None = None
+    send_padding: bool | None = None
     one_hop: bool = False
     shard_dim: Literal["auto"] | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding", "send_padding", "one_hop"}
-    )
 
     @field_validator("reshard_after_forward", mode="wrap")
     @classmethod

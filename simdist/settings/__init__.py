@@ -52,13 +52,11 @@ class Settings(BaseModel):
     """Base class of all configuration: a frozen pydantic model. Unknown keys, NaN and infinity raise ``InputError``.
 
     Attributes:
-        former: maps each key that was removed from simdist to the error message shown if it is still used.
+        former: maps a key that the class does not have to the error message that explains why.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True)
     former: ClassVar[Mapping[str, str]] = {}
-    #: Keys that are left out of saved files while they have their default values.
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset()
     #: Whether a custom method accepts leading dimensions that index workers. If not, the ``stacked`` engine calls it
     #: once per worker.
     supports_stacking: ClassVar[bool] = False

@@ -170,8 +170,6 @@ def to_plain_data(value: Any, kinds: Iterable[ComponentKind]) -> Any:
     if isinstance(value, BaseModel):
         data = {}
         for key, field in type(value).model_fields.items():
-            if isinstance(value, Settings) and key in value.saved_if_changed and getattr(value, key) == field.default:
-                continue
             data[key] = _format_with_unit(field.metadata, to_plain_data(getattr(value, key), kinds))
         for kind in kinds:
             if isinstance(value, kind.base):

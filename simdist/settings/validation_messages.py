@@ -19,7 +19,7 @@ CUSTOM_ERROR_TYPE = "simdist_problem"
 
 
 class SettingsError(InputError, ValidationError):
-    """The :class:`InputError` of a constructor. It is also pydantic's error, which earlier releases raised."""
+    """The :class:`InputError` of a constructor. It is also pydantic's error, as for any model."""
 
     @classmethod
     def convert(cls, error: ValidationError, model: type[BaseModel]) -> SettingsError:
@@ -49,7 +49,7 @@ class SettingsError(InputError, ValidationError):
 
 
 def describe_unknown_key(key: str, settings: type[BaseModel] | None) -> str:
-    """Return the error message for a key that is unknown to a settings class or was removed from it."""
+    """Return the error message for a key that a settings class does not have."""
     if key in (former := getattr(settings, "former", {})):
         return str(former[key])
     known = list(settings.model_fields) if settings else []

@@ -27,22 +27,22 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
 from simdist.errors import InputError, RunError
 from simdist.files.block_files import BLOCK_FILE, FileDigest, StoredBlock, digest_file, is_part
-from simdist.files.folder_format import read_json_or_empty
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, read_json_or_empty
 from simdist.files.remote_parts import RemoteFolder, RemoteParts, find_remote_folder, link_folder
 from simdist.storage.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
+from simdist.storage.migration.checkpoint_manifests import RESTACKED_FORMATS, upgrade_manifest
+from simdist.storage.numerics import TIMING_REVISION
 from simdist.storage.operation_log import Recording, read_program, write_program
 from simdist.storage.recorder import read_rows, write_diagnostics, write_steps
 from simdist.url_redaction import redact_data
 
-#: current format version; :mod:`simdist.compat` migrates older ones
+#: current format version; :mod:`simdist.storage.migration` migrates older ones
 FORMAT = 6
-#: The format of runs that pad the stacks of all optimizers, as every run with an earlier format did.
+#: The format of runs that pad the stacks of all optimizers.
 PADDED_FORMAT = 5
-#: Format 4 differs from 5 only in having no parts.
-_READABLE_FORMATS = (*OLD_FORMATS, 4, PADDED_FORMAT, FORMAT)
+_READABLE_FORMATS = range(1, FORMAT + 1)
 FOLDER = "checkpoints"
 _MANIFEST = "manifest.json"
 
@@ -77,6 +77,7 @@ class Checkpoint:
         wall_seconds: the run's wall-clock time so far.
         blocks: (range of workers, their serialized state) for each block. Stored ones are read on demand.
         format: the format version in which the checkpoint was written.
+        timing_revision: the revision of the timing model that ``clock`` comes from.
     """
 
     folder: Path
@@ -88,6 +89,7 @@ class Checkpoint:
     blocks: Sequence[tuple[range, bytes | StoredBlock]]
     recorded: RunHistory
     format: int = FORMAT
+    timing_revision: int = TIMING_REVISION
 
     @property
     def pads_stacks(self) -> bool:
@@ -155,7 +157,8 @@ class CheckpointManager:
         for stale in self.folder.glob(f".step-*{TEMP_SUFFIX}"):
             remove_path(stale)
         target = self._locate(step)
-        fields = {"step": step, "scenario": redact_data(self._scenario), "code": self._code, "clock": clock}
+        scenario = {FORMAT_KEY: FORMAT_VERSION, **redact_data(self._scenario)}
+        fields = {"step": step, "scenario": scenario, "code": self._code, "clock": clock}
         store = partial(self._store, target, {**fields, "wall_seconds": wall_seconds}, write_states, recorded)
         remote = find_remote_folder(target)
         store(remote)
@@ -192,6 +195,7 @@ class CheckpointManager:
             files |= {name: digest for _, block in blocks for name, digest in block.files.items()}
             manifest = {
                 "format": self._format,
+                "timing_revision": TIMING_REVISION,
                 **fields,
                 "workers": [[workers.start, workers.stop] for workers, _ in blocks],
                 "parts": [block.parts for _, block in blocks],
@@ -271,8 +275,23 @@ class CheckpointManager:
                 self._readable(data)
         except InputError as error:
             raise CorruptCheckpointError(f"its files are intact, but {error}") from error
-        fields = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
+        keys = ("step", "scenario", "code", "clock", "wall_seconds", "format", "timing_revision")
+        fields = {key: manifest[key] for key in keys}
         return Checkpoint(folder, blocks=blocks, recorded=recorded, **fields)
+
+
+def has_padded_states(run: Path, replicas: int, shards: int) -> bool:
+    """Return whether the states of a run's latest checkpoint keep their padded stacks on the given mesh.
+
+    A schedule may keep stacks anywhere in its state, so they stay padded until another mesh has them resharded anyway.
+    """
+    for folder in sorted(run.glob(f"{FOLDER}/step-*"), reverse=True):
+        with suppress(InputError, KeyError, TypeError):  # a damaged checkpoint is reported when it is loaded
+            manifest = _read_manifest(folder)
+            mesh = manifest["scenario"]["mesh"]
+            is_resharded = (mesh["replicas"], mesh["shards"]) != (replicas, shards)
+            return manifest["format"] in RESTACKED_FORMATS or (manifest["format"] <= PADDED_FORMAT and not is_resharded)
+    return False
 
 
 def _list_files(folder: Path) -> list[str]:
@@ -324,7 +343,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return manifest
 
 
-_MANIFEST_TYPES: dict[str, type] = {"step": int, "wall_seconds": float, "workers": list}
+_MANIFEST_TYPES: dict[str, type] = {"step": int, "timing_revision": int, "wall_seconds": float, "workers": list}
 _MANIFEST_TYPES |= dict.fromkeys(("scenario", "code", "clock", "files"), dict)
 
 

@@ -4,6 +4,7 @@
 ``format_version``     version of the folder format (:mod:`simdist.files.folder_format`)
 ``numerics_revision``  numerics revision at the first step (:mod:`simdist.storage.numerics`)
 ``numerics_changes``   one item per resume under another revision: ``after_step`` and ``revision``
+``timing_revision``    revision of the timing model that gave the stored times
 ``seed``               the scenario's seed
 ``scenario_sha256``    hash of the content of ``scenario.yaml``; a run with an edited scenario cannot be retimed
 ``data_sha256``        hash of the training data

@@ -23,7 +23,8 @@ from simdist.storage import live_status
 from simdist.storage.arrow_arrays import to_arrow_table
 from simdist.storage.atomic import atomic_file_set, write_text_atomically
 from simdist.storage.environment import describe_machine, record_nodes
-from simdist.storage.numerics import NUMERICS_REVISION, record_revision
+from simdist.storage.migration.checkpoint_manifests import keep_original_scenario
+from simdist.storage.numerics import NUMERICS_REVISION, TIMING_REVISION, record_revision
 from simdist.storage.schemas import Column, MeshChange, hash_scenario, parse_stored_yaml
 from simdist.storage.step_columns import COLUMNS, STEP_TIME_COLUMNS
 from simdist.url_redaction import redact_data
@@ -77,6 +78,7 @@ class Recorder:
         self._environment = {
             "format_version": FORMAT_VERSION,
             "numerics_revision": NUMERICS_REVISION,
+            "timing_revision": TIMING_REVISION,
             **environment,
             **describe_machine(),
         }
@@ -130,8 +132,9 @@ class Recorder:
             )
         if self._extending:
             (self.folder / "summary.json").unlink(missing_ok=True)
-        environment, revised = record_revision(environment, parse_stored_yaml(self._scenario), after_step)
+        environment, revised = record_revision(environment, after_step)
         self._environment = environment | {"format_version": FORMAT_VERSION}
+        keep_original_scenario(self.folder)
         self._write_metadata()
         return revised + warnings
 

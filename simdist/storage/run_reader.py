@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
@@ -17,14 +17,13 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import pyarrow
 
-from simdist.compat.exact_chunks import pin_exact_chunks
-from simdist.compat.import_paths import adopt_import_paths
-from simdist.compat.scenario_comparison import align_conditions, align_scenario, predates_software, upgrade_scenario
-from simdist.compat.scenarios import infer_release, pin_bucket_order, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.folder_format import check_folder
 from simdist.settings.units import parse_rate
+from simdist.storage.config_diff import flatten_config
 from simdist.storage.launched_scripts import add_script_version, is_launched, merge_groups
+from simdist.storage.migration.added_keys import adopt_added_keys
+from simdist.storage.migration.recordings import lists_operators
 from simdist.storage.repetition import get_repetition
 from simdist.storage.schemas import (
     Column,
@@ -32,8 +31,8 @@ from simdist.storage.schemas import (
     Summary,
     damaged_file_error,
     expand_section_names,
-    hash_scenario,
     is_numeric_type,
+    is_scenario_edited,
     read_json,
     read_numeric_column,
     read_steps,
@@ -80,7 +79,7 @@ class Run:
 
     Attributes:
         path: the run folder.
-        scenario: the resolved scenario, upgraded to the current keys for comparison with other runs.
+        scenario: the resolved scenario, as it is compared with other runs.
         summary: the contents of ``summary.json``.
         steps: the columns of ``steps.parquet``, each of shape [recorded steps].
         retimed: re-simulations on other single-bandwidth networks, sorted by bandwidth, then by folder name.
@@ -119,7 +118,7 @@ class Run:
 
     @property
     def saved(self) -> Mapping[str, Any]:
-        """The scenario as stored on disk, before any upgrade to the current keys."""
+        """The scenario as it is stored, without what is added for comparisons."""
         return self.original or self.scenario
 
     @property
@@ -134,8 +133,8 @@ class Run:
 
     @property
     def lists_operators(self) -> bool:
-        """Whether the recording can be timed by ``compute.software``, which releases before 0.4.0 did not have."""
-        return not predates_software(self.saved)
+        """Whether the recording can be timed by ``compute.software``."""
+        return lists_operators(self.training_environment)
 
     @property
     def conditions(self) -> Mapping[str, Any]:
@@ -175,7 +174,7 @@ class Run:
         )
 
         retimed = {} if self.retimed_folder is None else read_yaml(self.retimed_folder / "network.yaml")
-        scenario = upgrade_stored_scenario({**self.saved, **retimed})
+        scenario = {**self.saved, **retimed}
         if buckets := self.summary.get("buckets"):
             scenario = {**scenario, "overlap": {**scenario["overlap"], "buckets": buckets}}
         return recover_slow_link_bytes(self.timed_path, scenario, len(self.steps["step"]), get_repetition(self.summary))
@@ -233,8 +232,8 @@ class Run:
 
     @property
     def scenario_edited(self) -> bool:
-        """Whether ``scenario.yaml`` was edited after the run; False for older runs that recorded no hash."""
-        return self.environment.get("scenario_sha256") not in (None, hash_scenario(self.saved))
+        """Whether ``scenario.yaml`` was edited after the run."""
+        return is_scenario_edited(self.path, self.environment)
 
     @cached_property
     def diagnostics(self) -> dict[str, Column]:
@@ -384,27 +383,24 @@ def label_found_runs(runs: Sequence[Run]) -> list[Run]:
 
 
 def align_runs(runs: Sequence[Run]) -> list[Run]:
-    """Remove differences between the runs' settings that arise only because different simdist versions saved them."""
-    current = [run.scenario for run in runs if infer_release(run.saved) is None]
-    saved = [run.scenario for run in runs]
-    adopted = zip(runs, adopt_import_paths(saved, saved), strict=True)
-    aligned = [run if scenario == run.scenario else replace(run, scenario=scenario) for run, scenario in adopted]
-    for at, run in enumerate(runs):
-        if current and infer_release(run.saved) is not None:
-            scenario = pin_exact_chunks(run.path, align_scenario(run.saved, *current))
-            aligned[at] = replace(run, scenario=scenario, retimed=_align_retimings(run.retimed, run.saved, scenario))
+    """Give all runs of a user's class the keys that it inherits from simdist, whichever release stored them."""
+    aligned = [*runs]
+    for key in ("workload", "optimizer", "schedule", "compression"):
+        sections = {
+            repr([own.get("name"), *flatten_config(own)]): own
+            for run in runs
+            if isinstance(own := run.scenario.get(key), Mapping)
+        }
+        for at, run in enumerate(aligned):
+            section = reduce(adopt_added_keys, sections.values(), run.scenario.get(key))
+            if section != run.scenario.get(key):
+                aligned[at] = replace(run, scenario={**run.scenario, key: section})
     return aligned
 
 
-def _align_retimings(
-    retimed: Sequence[Retiming], saved: Mapping[str, Any], scenario: Mapping[str, Any]
-) -> tuple[Retiming, ...]:
-    return tuple(replace(one, conditions=align_conditions(one.conditions, saved, scenario)) for one in retimed)
-
-
-def read_retiming_conditions(run: Run, folder: Path) -> dict[str, Any]:
-    """Return the timing sections of one of a run's ``simdist retime`` results, as they compare with the run's own."""
-    return get_conditions(align_conditions(read_yaml(folder / "network.yaml"), run.saved, run.scenario))
+def read_retiming_conditions(folder: Path) -> dict[str, Any]:
+    """Return the timing sections of one of a run's ``simdist retime`` results."""
+    return get_conditions(read_yaml(folder / "network.yaml"))
 
 
 def read_retimed_run(run: Run, folder: Path) -> Run:
@@ -412,7 +408,7 @@ def read_retimed_run(run: Run, folder: Path) -> Run:
     conditions = read_yaml(folder / "network.yaml")
     return Run(
         folder,
-        {**run.scenario, **align_conditions(conditions, run.saved, run.scenario)},
+        {**run.scenario, **conditions},
         read_json(folder / "summary.json", Summary),
         read_steps(folder / "steps.parquet", run.steps),
         label=run.label,
@@ -424,7 +420,7 @@ def read_run(folder: Path) -> Run:
     """Load a run folder and its ``simdist retime`` results; the transfer log and diagnostics are read on demand."""
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
-    scenario = pin_exact_chunks(folder, pin_bucket_order(upgrade_scenario(expand_section_names(saved))))
+    scenario = expand_section_names(saved)
     if is_launched(saved) and (folder / "environment.json").exists():
         scenario = add_script_version(scenario, read_json(folder / "environment.json", Environment))
     summary = read_json(folder / "summary.json", Summary)
@@ -437,7 +433,7 @@ def read_run(folder: Path) -> Run:
     retimed.sort(key=lambda retiming: (retiming.bandwidth, retiming.path.name))
     current = tuple(one for one in retimed if _is_current(one, summary, steps))
     outdated = tuple(one.path for one in retimed if one not in current)
-    return Run(folder, scenario, summary, steps, _align_retimings(current, saved, scenario), outdated, original=saved)
+    return Run(folder, scenario, summary, steps, current, outdated, original=saved)
 
 
 def _read_retiming(folder: Path, original: StepColumns) -> Retiming | None:
@@ -467,10 +463,7 @@ def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColum
 
 
 def get_conditions(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the scenario sections that determine simulated time: network, compute and overlap.
-
-    Runs of older versions have no overlap section and get the policy ``none``.
-    """
+    """Return the scenario sections that determine simulated time: network, compute and overlap."""
     sections = {key: scenario.get(key) or {} for key in ("network", "compute")}
     return {**sections, "overlap": scenario.get("overlap") or {"policy": "none"}}
 

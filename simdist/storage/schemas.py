@@ -21,10 +21,13 @@ from numpy.typing import NDArray
 from pydantic import ConfigDict, Field, ValidationError, model_validator
 
 from simdist.errors import InputError
-from simdist.files.folder_format import check_format
-from simdist.files.yaml_io import parse_yaml
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, check_format
+from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.settings import Settings
 from simdist.storage.arrow_arrays import to_float64
+from simdist.storage.migration.records import infer_timing_revision, upgrade_environment, upgrade_mesh_changes
+from simdist.storage.migration.settings import upgrade_settings
+from simdist.storage.numerics import TIMING_REVISION
 from simdist.storage.step_columns import COLUMNS, is_metric_column
 
 Column: TypeAlias = "NDArray[np.float64]"
@@ -38,7 +41,7 @@ Amount: TypeAlias = Annotated[float, Field(ge=0, le=1e30)]
 
 
 class FileSchema(Settings):
-    """Base schema for stored files; unknown keys are allowed, and keys that older versions lack have defaults."""
+    """Base schema for stored files; unknown keys are allowed, and optional keys have defaults."""
 
     model_config = ConfigDict(extra="allow", strict=True)
 
@@ -181,6 +184,12 @@ class DataPartition(FileSchema):
     sha256: str
 
 
+class MachineRecord(FileSchema):
+    """The ``environment.json`` record of a process that resumed a run."""
+
+    versions: dict[str, Any] = Field(default_factory=dict)
+
+
 class Dependencies(FileSchema):
     """Schema of the hashes of the code and values that user-defined functions and classes read, to detect edits.
 
@@ -200,6 +209,9 @@ class Environment(FileSchema):
 
     format_version: Count = 0
     numerics_revision: Count = 0
+    timing_revision: Count = 0
+    versions: dict[str, Any] = Field(default_factory=dict)
+    resumed: list[MachineRecord] = Field(default_factory=list)
     numerics_changes: list[NumericsChange] = Field(default_factory=list)
     data_sha256: str | None = None
     data_partition: DataPartition | None = None
@@ -295,11 +307,11 @@ def damaged_file_error(path: Path, why: object) -> InputError:
 
 
 def read_json(path: Path, model: type[FileSchema]) -> dict[str, Any]:
-    """Return a JSON file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
-    data = _parse_file(path, json.loads)
-    if isinstance(data, dict):
-        check_format(path, data)
-    return _validate(path, data, model)
+    """Return a JSON file's contents in the current format; raise InputError if it is unreadable or fails ``model``."""
+    data = _validate(path, _parse_file(path, json.loads), model)
+    if model is Environment:
+        return upgrade_environment(data)
+    return upgrade_mesh_changes(data) if model is Summary else data
 
 
 def read_summary(folder: Path) -> dict[str, Any]:
@@ -311,9 +323,33 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 
 def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
-    """Return a YAML file's contents as a dict; raise InputError if it is unreadable or fails the schema ``model``."""
-    data = copy.deepcopy(_parse_file(path, parse_stored_yaml))
-    return _validate(path, data, model)
+    """Return stored settings in the current format; raise InputError if the file is unreadable or fails ``model``."""
+    return upgrade_settings(read_unmigrated_yaml(path, model))
+
+
+def read_unmigrated_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
+    """Return stored settings as they are in the file, which is what :func:`hash_scenario` has covered."""
+    return _validate(path, copy.deepcopy(_parse_file(path, parse_stored_yaml)), model)
+
+
+def dump_settings(settings: Mapping[str, Any]) -> str:
+    """Return the YAML text of a file of settings, with the version that tells later releases what they mean."""
+    return dump_yaml({FORMAT_KEY: FORMAT_VERSION, **settings})
+
+
+def is_scenario_edited(run: Path, environment: Mapping[str, Any]) -> bool:
+    """Return whether a run's ``scenario.yaml`` differs from the one whose hash is in its ``environment``, if any."""
+    saved_hash = environment.get("scenario_sha256")
+    return saved_hash is not None and saved_hash != hash_scenario(read_unmigrated_yaml(run / "scenario.yaml"))
+
+
+def has_former_times(run: Path) -> bool:
+    """Return whether the stored times of a run come from another timing model than that of new simulations."""
+    environment = read_json(run / "environment.json", Environment)
+    revision = environment.get("timing_revision") or infer_timing_revision(
+        environment, read_unmigrated_yaml(run / "scenario.yaml")
+    )
+    return bool(revision != TIMING_REVISION)
 
 
 @lru_cache(maxsize=64)
@@ -334,6 +370,7 @@ def _parse_file(path: Path, parse: Callable[[str], Any]) -> Any:
 def _validate(path: Path, found: Any, model: type[FileSchema]) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise damaged_file_error(path, f"expected keys and values, got {type(found).__name__}")
+    check_format(path, found)
     try:
         model.model_validate(found)
     except ValidationError as error:

@@ -5,15 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from simdist.errors import InputError
-from simdist.files.text_reader import read_text
-from simdist.files.yaml_io import parse_yaml
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.loading import call_file_function, find_file_functions, is_study, load, override, read_data
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings.named_config import to_plain_data
 from simdist.storage.tuning_file import QUICK_SUFFIX
 from simdist.studies.settings import StudySettings
-from simdist.url_redaction import restore_data
 
 STUDY_FILE = "study.yaml"
 
@@ -39,9 +36,7 @@ def load_study(path: str, *, quick: bool = False) -> StudySettings:
                 f"got {type(study).__name__} from {name}() of {str(file)!r}; expected a simdist.StudySettings"
             )
     else:
-        study = validate_settings(
-            StudySettings, restore_data(parse_yaml(read_text(file, "the study", "YAML text"), str(file))), str(file)
-        )
+        study = validate_settings(StudySettings, read_data(str(file)), str(file))
     return apply_quick_overrides(study) if quick else study
 
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from simdist.files.yaml_io import dump_yaml
 from simdist.reports.compare.scaled_studies import ScaledFrom
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import to_plain_data
+from simdist.storage.schemas import dump_settings
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 
@@ -107,8 +107,6 @@ class StudySettings(Settings):
         scaled_from: the plan to which ``simdist plan --study`` has scaled the study.
     """
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scaled_from"})
-
     name: FolderName = "study"
     base: Scenario
     methods: dict[Label, dict[str, Any]] = Field(min_length=1)
@@ -166,4 +164,4 @@ class StudySettings(Settings):
 
     def to_yaml(self) -> str:
         """Serialize the study as the ``study.yaml`` that ``simdist study`` reads."""
-        return dump_yaml(to_plain_data(self, KINDS))
+        return dump_settings(to_plain_data(self, KINDS))

@@ -22,11 +22,9 @@ from simdist.files.folder_format import RUNGS_FOLDER, find_run_folders
 from simdist.machine.parallel_calls import has_cluster
 from simdist.machine.signals import handle_signals
 from simdist.runs.observers import SweepObserver
-from simdist.runs.reruns import keep_stored_speeds
 from simdist.runs.retime.runner import retime_runs
 from simdist.runs.sweep.branching import make_branching_launcher
 from simdist.runs.sweep.failures import format_failures
-from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.runs.sweep.launcher import open_launcher, use_cluster
 from simdist.runs.sweep.runner import (
     Launcher,
@@ -82,7 +80,6 @@ def run_study(
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
     board = board or SweepObserver()
-    study = study.model_copy(update={"base": keep_stored_speeds(study.base, out, board.print_line)})
     with use_cluster(ray_address, parallel), ExitStack() as stack:
         rungs = expand_rungs(study) if study.rungs else []
         studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
@@ -171,7 +168,7 @@ def _train_final_runs(
     board.restart()
     with ExitStack() as stack:
         for folder, sweep in sweeps.items():
-            points = use_existing_folder_names(expand_budgets(expand_sweep(sweep), study.budgets), folder)
+            points = expand_budgets(expand_sweep(sweep), study.budgets)
             renamed = match_renamed(points, sweep, folder)
             _check_tuned_values([renamed.get(point.name, point) for point in points], folder)
             opened = open_sweep(sweep, folder, board, publish, or_diverged=True, points=points)
@@ -213,7 +210,7 @@ def run_tuning(
     """
     board = board or SweepObserver()
     with use_cluster(ray_address, parallel):
-        tuned = build_candidates(keep_stored_speeds(base, out, board.print_line), methods, tuning)
+        tuned = build_candidates(base, methods, tuning)
         check_existing_tuning(tuning, tuned, out)
         scenarios = [method.scenario for method in tuned]
         with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:

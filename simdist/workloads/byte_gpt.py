@@ -67,7 +67,6 @@ class ByteGPT(Workload):
     """
 
     loss_unit: ClassVar[str] = "nats per byte"
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"fields"})
 
     name: str = "byte_gpt"
     width: PositiveInt = 128

@@ -83,9 +83,6 @@ class Decoder(Workload):
     """
 
     loss_unit: ClassVar[str] = "nats per token"
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"head_dim", "qk_norm", "experts", "active_experts", "tokenizer", "fields"}
-    )
 
     name: str = "decoder"
     width: PositiveInt

@@ -126,7 +126,6 @@ class Transformers(Workload):
 
     loss_unit: ClassVar[str] = "nats per token"
     saves_model: ClassVar[bool] = True
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"average_tokens", "fields"})
     # The remaining ModuleSettings are fixed for language models.
     loss: ClassVar[None] = None
     target: ClassVar[None] = None

@@ -22,7 +22,6 @@ from simdist.network import topologies
 from simdist.optimizers import AdamW, OrthDion, optimizers
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.sweep import runner
-from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 from simdist.storage.numerics import NUMERICS_REVISION
@@ -258,17 +257,13 @@ def test_points_have_readable_names(scenario: str) -> None:
     assert found[3].scenario.optimizer == AdamW(lr=0.1)
 
 
-def test_names_are_short_and_last(scenario: str, tmp_path: Path) -> None:
-    """A folder of before names were short keeps its own."""
+def test_names_are_short_and_distinct(scenario: str) -> None:
     long = {"name": "orth_dion", "lr": 0.16, "weight_decay": 0.1, "rank": 4, "auxiliary": {"name": "adamw", "lr": 0.1}}
     sweep = Sweep(base=load_scenario(scenario), over={"optimizer": [long, {**long, "rank": 8}], "seed": [0]})
     found = runner.expand_sweep(sweep)
     names = [point.name for point in found]
     assert re.fullmatch(r"optimizer=orth_dion-lr0\.16-\w{6},seed=0", names[0])
     assert names[0] != names[1]
-    before = "optimizer=orth_dion-lr0.16-weight_decay0.1-rank4-auxiliary=adamw-lr0.1,seed=0"
-    (tmp_path / before).mkdir()
-    assert [point.name for point in use_existing_folder_names(found, tmp_path)] == [before, names[1]]
 
 
 def test_names_that_cannot_be_folders_still_differ(scenario: str) -> None:

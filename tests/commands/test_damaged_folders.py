@@ -93,8 +93,6 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("compute.fit", "text"),
-        ("compute.fit", 99),
         ("compute.software", "text"),
         ("compute.scale", -1),
         ("mesh", None),

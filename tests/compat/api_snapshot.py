@@ -1,11 +1,8 @@
-"""Write a snapshot of a release's modules, public names, signatures and class members.
+"""Write a snapshot of the names, signatures and class members that a release's docs/api.md lists.
 
-    python tests/compat/api_snapshot.py build/release > build/fixtures/COMMIT/api.json
-
-A name is public if a package's ``__init__`` exports it or the README, the docs or scenarios/ use it.
+python tests/compat/api_snapshot.py build/release > build/fixtures/COMMIT/api.json
 """
 
-import ast
 import importlib
 import inspect
 import json
@@ -14,7 +11,8 @@ import sys
 from pathlib import Path
 
 IMPORT = re.compile(r"^[ >]*from (simdist[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
-DOTTED = re.compile(r"\b(simdist(?:\.\w+)*)[.:](\w+)")
+ENTRY = re.compile(r"^### `([\w.]+)\.(\w+)`$(.*?)(?=^##|\Z)", re.MULTILINE | re.DOTALL)
+MEMBER = re.compile(r"^- `(?:async )?(\w+)", re.MULTILINE)
 
 
 def find_imports(text):
@@ -59,47 +57,16 @@ def describe(value):
     return members
 
 
-def find_definitions(file):
-    """Return the top-level names that a file defines, without those that begin with an underscore."""
-    names = set()
-    for node in ast.parse(file.read_text("utf-8")).body:
-        targets = getattr(node, "targets", [getattr(node, "target", None)])
-        names |= {getattr(node, "name", "_"), *(getattr(target, "id", "_") for target in targets)}
-    return {name for name in names if not name.startswith("_")}
-
-
 def take_snapshot(root):
-    """Return ``{module: None}`` for every module and ``{"module:name": description}`` for every public name."""
-    files = {
-        ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): file
-        for file in (root / "simdist").rglob("*.py")
-    }
-    public = set()
-    examples = {*(root / "scenarios").glob("*.py")} - {root / "scenarios" / "one_file.py"}  # which offers no API
-    for file in [root / "README.md", *(root / "docs").rglob("*.md"), *examples]:
-        text = file.read_text("utf-8")
-        public |= find_imports(text) | set(DOTTED.findall(text))
-    for module, file in files.items():
-        if file.name == "__init__.py":
-            public |= {(module, name) for name in getattr(importlib.import_module(module), "__all__", ())}
-        if file.name == "__init__.py" or module in EXTENSION_MODULES:
-            public |= {(module, name) for name in find_definitions(file)}
-    snapshot = dict.fromkeys(files)
-    for module, name in public:
-        value = getattr(importlib.import_module(module), name, sys) if module in files else sys
-        if not inspect.ismodule(value):
-            snapshot[f"{module}:{name}"] = describe(value)
+    """Return ``{"module:name": description}`` for each documented name. A class has only its documented members."""
+    snapshot = {}
+    for module, name, text in ENTRY.findall((root / "docs/api.md").read_text("utf-8")):
+        description = describe(getattr(importlib.import_module(module), name))
+        if isinstance(description, dict):
+            description = {member: description[member] for member in MEMBER.findall(text) if member in description}
+        snapshot[f"{module}:{name}"] = description
     return snapshot
 
-
-#: Modules with base classes that no package exported. All their names are public.
-EXTENSION_MODULES = {
-    "simdist.execution.overlap",
-    "simdist.timing.overlap",
-    "simdist.program.program",
-    "simdist.schedules.schedule",
-    "simdist.workloads.workload",
-}
 
 if __name__ == "__main__":
     sys.path.insert(0, sys.argv[1])

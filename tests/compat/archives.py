@@ -69,12 +69,6 @@ def locate_fixtures(release: str) -> Path:
     return parent / release
 
 
-def find_in_releases(name: str) -> dict[str, Path]:
-    """Return the file ``name`` of each release that has it, by commit."""
-    files = {release: locate_fixtures(release) / name for release in list_releases()}
-    return {release: file for release, file in files.items() if file.exists()}
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("action", choices=["pack", "unpack"])

@@ -5,7 +5,6 @@
 The tests import ``COMMANDS`` to repeat them with the current code. Releases are named by commit, oldest first.
 """
 
-import importlib
 import json
 import os
 import shutil
@@ -14,7 +13,18 @@ import tempfile
 from pathlib import Path
 
 MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
-RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff")
+RELEASES = (
+    "b096ffa",
+    "2592e72",
+    "57853e25",
+    "02774dd4",
+    "f1ff3b83",
+    "916efbae",
+    "d2bd25c4",
+    "11979342",
+    "a037bfff",
+    "9063c07c",
+)
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -197,17 +207,6 @@ COMMANDS = {
     "owners": "run tiny.yaml --quiet --set=mesh.shards=4 --set=network.collectives=gloo --out=owners",
     "scaling": "sweep tiny.yaml --quiet --global-batch=32 --over=mesh.replicas=1,2 --out=scaling",
 }
-#: The first command that a release lacks; it lacks the later ones too.
-FIRST_MISSING = {
-    "b096ffa": "study",
-    "2592e72": "pipeline",
-    "57853e25": "imported",
-    "02774dd4": "ranks",
-    "f1ff3b83": "dataflow",
-    "916efbae": "ladder",
-    "d2bd25c4": "uneven",
-    "11979342": "buckets",
-}
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
 TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE, "trace.csv": TRACE}
 
@@ -237,10 +236,10 @@ def anonymize(file, scratch):
     environment = json.loads(file.read_text())
     scenario = file.with_name("scenario.yaml")
     if scratch in (text := scenario.read_text()):  # a launch stores its working directory
-        from simdist.storage.schemas import hash_scenario, read_yaml
+        from simdist.storage.schemas import hash_scenario, read_unmigrated_yaml
 
         scenario.write_text(text.replace(scratch, "."))
-        environment["scenario_sha256"] = hash_scenario(read_yaml(scenario))
+        environment["scenario_sha256"] = hash_scenario(read_unmigrated_yaml(scenario))
     for start in (environment, *environment.get("resumed", [])):
         anonymize_machine(start)
     for node in environment.get("nodes", []):
@@ -249,15 +248,13 @@ def anonymize(file, scratch):
 
 
 def main(fixtures):
-    release = fixtures.name
-    cli = importlib.import_module("simdist.cli" if release == RELEASES[0] else "simdist.commands.cli")
+    from simdist.commands import cli
+
     target = fixtures / "folders"
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
         write_inputs(Path(scratch))
-        for kind, command in COMMANDS.items():
-            if kind == FIRST_MISSING.get(release):
-                break
+        for command in COMMANDS.values():
             sys.argv = ["simdist", *command.split()]
             try:
                 cli.main()

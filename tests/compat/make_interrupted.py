@@ -1,4 +1,4 @@
-"""Write interrupted runs with an earlier version of simdist, and the losses that it reaches without interruption.
+"""Write interrupted runs with the code of a release, and the losses that it reaches without interruption.
 
     PYTHONPATH=build/release:. python tests/compat/make_interrupted.py build/fixtures/COMMIT [CASE ...]
 
@@ -6,7 +6,6 @@ Without cases, this writes every one that the version supports, except ``CONTINU
 formats, gradients have no noise except on text, so that losses do not depend on how a version draws batches.
 """
 
-import importlib
 import json
 import shutil
 import signal
@@ -19,6 +18,8 @@ import pandas as pd
 
 import simdist
 from simdist.errors import InputError
+from simdist.runs.runner import run
+from simdist.storage.recorder import Recorder
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import BUCKETS, LARGE, SCHEDULE_RUNS, anonymize
 
@@ -190,7 +191,6 @@ def clean_folder(folder):
 @contextmanager
 def interrupt_after(step):
     """Press Ctrl-C once the run inside this block has recorded ``step``."""
-    from simdist.storage.recorder import Recorder
 
     record_step = Recorder.step
 
@@ -213,8 +213,6 @@ def write_case(folder, settings):
 
     ``totals.json`` has that run's bytes and simulated time.
     """
-    nested = Path(simdist.__file__).with_name("runs").is_dir()
-    run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
     scenario = simdist.Scenario.from_dict({**BASE, **settings})
     losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
     totals = json.loads((folder / "summary.json").read_text())

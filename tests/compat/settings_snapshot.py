@@ -25,7 +25,7 @@ REQUIRED = "<required>"
 def import_modules():
     names = [module.name for module in pkgutil.walk_packages(simdist.__path__, "simdist.")]
     for name in names:
-        if not {"__main__", "compat", "ray", "figures", "tracking", "launch"} & set(name.split(".")):
+        if not {"__main__", "ray", "figures", "tracking", "launch"} & set(name.split(".")):
             yield importlib.import_module(name)
 
 

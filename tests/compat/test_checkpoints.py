@@ -14,14 +14,14 @@ from simdist.errors import InputError
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
 from simdist.storage.checkpoints import PADDED_FORMAT
+from simdist.storage.schemas import has_former_times
+from simdist.timing.lockstep_clock import LockstepClock
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
-from tests.compat.make_interrupted import BASE, CASES, CONTINUED_RUNS, INTERRUPT_AT
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
+from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
-LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff")
+LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -75,9 +75,10 @@ def test_resume_continues_from_saved_state(case, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["buckets", "large", *CONTINUED_RUNS])
-def test_resume_reaches_the_released_bytes_and_time(name, tmp_path):
-    run = simdist.resume(copy_run(f"a037bfff/{name}", tmp_path), progress=False)
+@pytest.mark.parametrize("release", ["a037bfff", "9063c07c"])
+@pytest.mark.parametrize("name", ["buckets", "large", "continued-large"])
+def test_resume_reaches_the_released_bytes_and_time(name, release, tmp_path):
+    run = simdist.resume(copy_run(f"{release}/{name}", tmp_path), progress=False)
     assert list(run.steps.train_loss) == pytest.approx(read_json(run.folder / "losses.json"), rel=1e-5)
     totals = read_json(run.folder / "totals.json")
     [retimed] = run.retime(bandwidth="1Gbit/s")
@@ -134,17 +135,15 @@ def test_second_resume_does_not_warn_again(every, tmp_path, capsys):
     resume(run, {"steps": 7}, False)
     output = capsys.readouterr().err
     assert "numerics revision" not in output
-    assert "checkpoint format" not in output
     assert [one["after_step"] for one in read_json(run / "environment.json")["numerics_changes"]] == [INTERRUPT_AT]
     assert_original_losses(run)
 
 
-def test_changed_optimizer_keeps_parameters_and_is_recorded(tmp_path, capsys):
+def test_changed_optimizer_keeps_parameters_and_says_so(tmp_path, capsys):
     run = copy_run("b096ffa/adadion_v3-narrow", tmp_path)
     resume(run, {}, False)
     assert_original_losses(run, INTERRUPT_AT + 1)
     assert "matrices.0" in capsys.readouterr().err
-    assert "matrices.0" in read_json(run / "checkpoints/migration.json")["notes"][0]
 
 
 @pytest.mark.sample(1)
@@ -181,12 +180,42 @@ def test_edited_scenario_is_rejected_without_changes(case, tmp_path):
     assert read_files(run) == original
 
 
-def test_sweep_point_keeps_former_defaults(tmp_path):
-    run = copy_run("b096ffa/dion-ddp", tmp_path)
-    scenario = Scenario.from_dict(BASE | CASES["dion-ddp"])
+@pytest.mark.parametrize(("release", "is_retimed"), [("11979342", True), ("9063c07c", False)])
+def test_resume_says_if_the_timing_model_has_changed_the_completed_steps(release, is_retimed, tmp_path, capsys):
+    run = copy_run(f"{release}/large", tmp_path)
+    assert has_former_times(run) == is_retimed
+    resume(run, {}, False)
+    assert capsys.readouterr().err.count("current timing model") == is_retimed
+    assert not has_former_times(run)
+
+
+def test_repeated_job_resumes_with_the_settings_that_the_user_wrote(tmp_path):
+    run = copy_run("9063c07c/orth_dion-fsdp", tmp_path)
+    scenario = Scenario.from_dict(BASE | CASES["orth_dion-fsdp"])
+    assert not diff_saved_scenario(run, scenario.to_dict())
     resume_locked(run, scenario, progress=False)
     assert_original_losses(run)
-    assert not diff_saved_scenario(run, scenario.to_dict())
+
+
+@pytest.mark.parametrize("key", ["now", "lag"])
+def test_resume_under_the_same_timing_model_allows_only_for_rounding(key, tmp_path, monkeypatch):
+    scenario = Scenario.from_dict(BASE | CASES["orth_dion-fsdp"])
+    stopped = simdist.run(scenario, tmp_path / "run", progress=False, on_step=lambda row: row["step"] == 2).folder
+    read_state = LockstepClock.state.fget
+
+    def resume_with_error(error):
+        def shift(clock):
+            state = read_state(clock)
+            seconds = error * state["now"]
+            shifted = {"now": state["now"] + seconds, "lag": [lag + seconds for lag in state["lag"]]}
+            return state | {key: shifted[key]}
+
+        monkeypatch.setattr(LockstepClock, "state", property(shift))
+        return simdist.resume(shutil.copytree(stopped, tmp_path / str(error)), progress=False)
+
+    assert resume_with_error(1e-14).summary["status"] == "done"
+    with pytest.raises(InputError, match="simulated times"):
+        resume_with_error(1e-6)
 
 
 def test_reordered_corpus_resumes_unless_edited(tmp_path, monkeypatch, capsys):

@@ -10,13 +10,11 @@ import pandas
 import pytest
 
 import simdist
-from simdist.files.folder_format import FORMAT_VERSION, infer_format
+from simdist.files.folder_format import FORMAT_VERSION
 from simdist.files.yaml_io import parse_yaml
 from simdist.reports.compare.comparison import compare
 from simdist.reports.page.headline import state_conclusion
-from simdist.runs.reruns import keep_stored_speeds
-from simdist.scenario.overrides import override
-from simdist.storage.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
+from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,
@@ -32,16 +30,13 @@ from tests.compat.make_folders import (
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {release: revision for revision, release in enumerate(RELEASES, start=1)}
-FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5, "d2bd25c4": 5, "11979342": 6, "a037bfff": 7}
-#: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
-CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for release in REVISIONS}
-CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 4]}
-CORRECTED_DEFAULTS |= {release: {} for release in RELEASES[5:]}
+REVISIONS = dict(zip(RELEASES, (1, 2, 3, 4, 5, 6, 7, 8, 9, 9), strict=True))
+FORMATS = dict(zip(RELEASES, (1, 2, 3, 3, 4, 5, 5, 6, 7, 7), strict=True))
+CLUSTER_RUNS = ("zero", "sites_launch", "ranks/rank=2", "connections", "traced", "secondary", "owners", "large")
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 #: Other tests open these kinds for every release, so CI reports on them for fewer.
 REPORTED_FOR = dict.fromkeys(SCHEDULE_RUNS, ("57853e25",))
-REPORTED_FOR |= {"study": ("2592e72", "a037bfff"), "sweep": ("b096ffa", "02774dd4", "a037bfff"), "ranks": ("a037bfff",)}
+REPORTED_FOR |= {"study": ("2592e72", "9063c07c"), "sweep": ("b096ffa", "02774dd4", "9063c07c"), "ranks": ("9063c07c",)}
 REPORTED_FOR["buckets"] = ()  # its report takes ten seconds
 FOLDERS = [
     (release, path.name)
@@ -53,10 +48,8 @@ each_release = pytest.mark.parametrize("release", REVISIONS)
 second_release = pytest.mark.parametrize("release", ["2592e72"])
 since_third_release = pytest.mark.parametrize("release", RELEASES[2:])
 since_fourth_release = pytest.mark.parametrize("release", RELEASES[3:])
-since_fifth_release = pytest.mark.parametrize("release", RELEASES[4:])
 since_sixth_release = pytest.mark.parametrize("release", RELEASES[5:])
 since_seventh_release = pytest.mark.parametrize("release", RELEASES[6:])
-since_eighth_release = pytest.mark.parametrize("release", RELEASES[7:])
 since_ninth_release = pytest.mark.parametrize("release", RELEASES[8:])
 
 
@@ -75,8 +68,17 @@ def cli(call, release, tmp_path):
 
 
 def expect_warning(release):
-    """Expect a warning for the first release only; pytest turns unexpected ones into errors."""
-    return pytest.warns(NumericsWarning, match="revision 1") if release == "b096ffa" else nullcontext()
+    """Expect a warning for the releases with other numerics; pytest turns unexpected ones into errors."""
+    revision = REVISIONS[release]
+    return (
+        pytest.warns(NumericsWarning, match=f"revision {revision}") if revision != NUMERICS_REVISION else nullcontext()
+    )
+
+
+def list_changed_defaults(release):
+    """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
+    wire = {"wire.params", "wire.grads", "wire.statistics"} if release == "b096ffa" else set()
+    return wire | ({"compute.software"} if FORMATS[release] < 4 else set())
 
 
 def snapshot(folder, pattern="*"):
@@ -104,8 +106,8 @@ def test_load_and_retime(release, kind):
         if kind not in LAUNCHES:
             assert run.scenario.optimizer.lr == run.record.saved["optimizer"]["lr"]
         assert json.loads((run.folder / "summary.json").read_text()).items() <= run.summary.items()
-        assert infer_format(run.record.environment) == FORMATS[release]
-        assert infer_revision(run.record.environment) == REVISIONS[release]
+        assert run.record.environment["format_version"] == FORMATS[release]
+        assert run.record.environment["numerics_revision"] == REVISIONS[release]
         if kind != "events":  # an asynchronous run's losses depend on its network
             # A trace replaces the bandwidth of its links.
             [slower] = run.retime(latency="100ms") if kind == "traced" else run.retime(bandwidth="1Mbit/s")
@@ -132,8 +134,8 @@ def assert_same_timing(folder, stored):
 
 
 @pytest.mark.sample(2)
-@since_fourth_release
-@pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED])
+@since_ninth_release
+@pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED, *CLUSTER_RUNS])
 def test_retiming_repeats_the_stored_times(cli, kind):
     cli(f"retime {kind} --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
     assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
@@ -141,15 +143,7 @@ def test_retiming_repeats_the_stored_times(cli, kind):
         assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path(kind, "retimed/bandwidth=10Mbit-s"))
 
 
-@pytest.mark.sample(1)
-@since_fifth_release
-@pytest.mark.parametrize("kind", ["zero", "sites_launch", "ranks/rank=2"])
-def test_retiming_repeats_the_stored_times_of_gpus(cli, kind):
-    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
-    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
-
-
-@since_sixth_release
+@since_ninth_release
 def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
     assert simdist.load("dataflow").summary["hidden_comm_seconds_per_step"] > 0
     cli("retime dataflow --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
@@ -157,28 +151,12 @@ def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
     assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path("dataflow/retimed/bandwidth=10Mbit-s"))
 
 
-@pytest.mark.sample(1)
-@since_seventh_release
-@pytest.mark.parametrize("kind", ["connections", "traced"])
-def test_retiming_repeats_the_stored_times_of_parallel_connections_and_traced_links(cli, kind):
-    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
-    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
-
-
-@since_eighth_release
+@since_ninth_release
 def test_retiming_repeats_the_stored_times_of_unequal_chunks_and_owners(cli):
     cli("retime uneven --over=network.bandwidth=1Gbit/s,10Mbit/s,1Mbit/s --out=new")
     assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path("uneven"))
     for name in ("bandwidth=10Mbit-s", "bandwidth=1Mbit-s"):
         assert_same_timing(Path("new", name), Path("uneven/retimed", name))
-
-
-@pytest.mark.slow
-@since_ninth_release
-@pytest.mark.parametrize("kind", ["secondary", "owners", "large"])
-def test_retiming_repeats_the_stored_times_of_secondary_shards_owners_and_equal_chunks(cli, kind):
-    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
-    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
 
 
 @pytest.mark.slow
@@ -235,12 +213,11 @@ def test_extended_sweep_keeps_its_global_batch(cli):
 
 
 @pytest.mark.slow
-@since_fifth_release
+@since_ninth_release
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
     stored = locate_fixtures(release) / "folders"
     before = snapshot("ranks", "rank=*/**/*")
-    with pytest.warns(NumericsWarning, match="pad a stack") if release == "f1ff3b83" else nullcontext():
-        cli(COMMANDS["ranks"])
+    cli(COMMANDS["ranks"])
     assert Path(cli("report ranks")["report"]).is_file()
     assert before.items() <= snapshot("ranks").items()
     assert {1e6, 1e8} <= set(compare([Path("ranks")]).timings.panel_bandwidths())
@@ -263,6 +240,26 @@ def test_extended_event_driven_run_extends_again(cli):
     assert_same_timing(extended.folder, whole.folder)
 
 
+@pytest.mark.parametrize("release", ["11979342", "9063c07c"])
+def test_retiming_says_once_if_it_uses_another_timing_model_and_keeps_the_stored_times(cli, call, release):
+    before = snapshot("ranks")
+    status, out, errors = call("retime", "ranks", "--over=network.bandwidth=2Mbit/s,3Mbit/s")
+    assert status == 0
+    assert " ".join((out + errors).split()).count(FORMER_TIMES_NOTE) == (release != "9063c07c")
+    assert before.items() < snapshot("ranks").items()
+
+
+@pytest.mark.sample(2)
+@each_release
+def test_reading_changes_no_file(cli):
+    before = snapshot(".")
+    for kind in ("run", "sweep", "plan"):
+        simdist.load(kind)
+        cli(f"plan {kind}")
+    cli("compare run events")
+    assert snapshot(".") == before
+
+
 @each_release
 def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     cli("retime run --set=network.bandwidth=1Mbit/s")
@@ -274,21 +271,21 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|a037bfff)"])
+@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|9063c07c)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
     result = cli(f"compare {kind} new_{kind}")
-    assert result["settings"] == CORRECTED_DEFAULTS[release]
+    assert result["settings"].keys() == list_changed_defaults(release)
     assert result["numerics_revisions"] == [REVISIONS[release], NUMERICS_REVISION]
-    assert bool(result["notices"]) == (release == "b096ffa" and kind != "plan")
+    assert bool(result["notices"]) == (REVISIONS[release] != NUMERICS_REVISION and kind != "plan")
 
 
 @pytest.mark.sample(1)
 @each_release
 def test_new_key_with_another_value_is_a_difference(cli, call, release):
     cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
-    assert cli("compare run new")["settings"] == {"accumulate": [1, 2], **CORRECTED_DEFAULTS[release]}
+    assert cli("compare run new")["settings"].keys() == {"accumulate", *list_changed_defaults(release)}
     status, _, errors = call(*COMMANDS["sweep"].split(), "--set=accumulate=2")
     assert status == 2
     assert "accumulate" in errors
@@ -296,45 +293,34 @@ def test_new_key_with_another_value_is_a_difference(cli, call, release):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "d2bd25c4"])
+@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "9063c07c"])
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
-def test_rerun_warns_if_losses_change(cli, release, source):
+def test_rerun_has_the_stored_settings_and_warns_of_other_numerics(cli, release, source):
     shutil.copy("run/scenario.yaml", "copy.yaml")
-    with expect_warning(release):
+    # A file that was copied out of its folder has no revision.
+    with nullcontext() if source == "copy.yaml" else expect_warning(release):
         cli(f"run {source} --quiet --out=new")
-    with expect_warning(release):
-        losses = simdist.run(source, progress=False).steps.train_loss
-    if release != "b096ffa":  # no warning, so the losses must be the stored ones
-        assert list(losses) == pytest.approx(list(simdist.load("run").steps.train_loss), rel=1e-5)
-    # Releases before 0.7.0 sent padding. A file that was copied out of its folder does not say so.
-    sent_padding = release in RELEASES[:7]
-    is_copy = source == "copy.yaml"
-    assert cli("compare run new")["settings"] == (
-        {"mesh.send_padding": [None, "shards"]} if sent_padding and not is_copy else {}
-    )
-    stored, new = (simdist.load(name).summary["sent_bytes_total"] for name in ("run", "new"))
-    assert new < stored if sent_padding and is_copy else new == stored
+    assert cli("compare run new")["settings"] == {}
+    if release != "b096ffa":  # which drew other batches
+        stored, new = (list(simdist.load(name).steps.train_loss) for name in ("run", "new"))
+        assert new == pytest.approx(stored, rel=1e-5)
 
 
 @pytest.mark.slow
-@each_release
-@pytest.mark.exhaustive(keep=["^sweep-", "b096ffa", "a037bfff"])
-@pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
+@pytest.mark.parametrize(("source", "release"), [*product(["sweep"], RELEASES), *product(["tiny.yaml"], RELEASES[4:])])
 def test_repeat_and_extend_sweep(cli, release, source):
     before = snapshot("sweep", "seed=*/*")
     for seeds in ("0,1", "0,1,2"):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    # A stored sweep keeps the former name of the default.
-    software = "fused" if source == "sweep" and release in RELEASES[:6] else "unknown"
-    assert simdist.load("sweep/seed=2").scenario.compute.software == (software if release in RELEASES[4:] else None)
+    assert simdist.load("sweep/seed=2").scenario.compute.software == ("unknown" if FORMATS[release] >= 4 else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]
     assert len(comparison.timings.panel_bandwidths()) == 3
     for text in (state_conclusion(comparison), " ".join(comparison.notices())):
-        assert ("numerics revisions" in text) == (release == "b096ffa")
+        assert ("numerics revisions" in text) == (REVISIONS[release] != NUMERICS_REVISION)
     with expect_warning(release):
         assert len(simdist.load("sweep").methods) == 1
 
@@ -342,8 +328,9 @@ def test_repeat_and_extend_sweep(cli, release, source):
 @pytest.mark.sample(1)
 @since_third_release
 @pytest.mark.parametrize("kind", SCHEDULE_RUNS)
-def test_rerun_repeats_the_stored_results(cli, kind):
-    cli(f"run {kind} --out=new")
+def test_rerun_repeats_the_stored_results(cli, release, kind):
+    with expect_warning(release):
+        cli(f"run {kind} --out=new")
     stored, new = simdist.load(kind), simdist.load("new")
     assert new.summary["ledger_sha256"] == stored.summary["ledger_sha256"]
     for column in ("train_loss", "simulated_seconds"):
@@ -353,6 +340,7 @@ def test_rerun_repeats_the_stored_results(cli, kind):
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.slow
 @since_sixth_release
+@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors
@@ -367,6 +355,7 @@ def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", RELEASES[2:5])
 @pytest.mark.limit(1)
+@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors
@@ -377,21 +366,6 @@ def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_m
     assert list(new.steps.train_loss) == pytest.approx(list(stored.steps.train_loss), rel=1e-5)
     assert (new.steps.compute_seconds > stored.steps.compute_seconds).all()
     assert "elementwise work" not in call("run", "new", "--out=newer")[2]
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive(keep=["57853e25-ranking", "02774dd4-unequal", "f1ff3b83-ranking"])
-@pytest.mark.parametrize(
-    ("release", "kind"), [("57853e25", "ranking"), *product(["02774dd4", "f1ff3b83"], ["ranking", "unequal"])]
-)
-def test_ranked_plan_is_planned_again_with_the_stored_results(cli, release, kind):
-    stored = json.loads(Path(kind, "plan.json").read_text())["methods"]
-    plans = cli(f"plan {kind} --set=mesh.send_padding=true")["plans"]
-    for (name, plan), method in zip(plans.items(), stored, strict=True):
-        if release == "57853e25" and name in ("SparseLoCo", "DeMo"):  # numerics revision 4 lowers their density
-            assert 0.99 * method["step_seconds"] < plan["step_seconds"] < method["step_seconds"]
-        else:
-            assert plan["step_seconds"] == pytest.approx(method["step_seconds"])
 
 
 @pytest.mark.slow
@@ -436,7 +410,7 @@ def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
 def test_extend_tuning_with_corrected_numerics(cli):
     before = snapshot("tuning", "summary.json")
     with pytest.warns(NumericsWarning, match="revision 2.*low precision"):
-        cli(COMMANDS["tuning"].replace("trials=2", "trials=3") + " --set=label=renamed")
+        cli(COMMANDS["tuning"].replace("trials=2", "trials=3") + " --set=label=renamed --set=compute.mfu=0.4")
     after = snapshot("tuning", "summary.json")
     assert before.items() < after.items()
     assert len(after) == 3
@@ -449,33 +423,25 @@ def rename_methods():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 @pytest.mark.parametrize(
-    ("release", "labels"),
-    [
-        ("2592e72", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("2592e72", ["Paper", "Code"]),
-        ("57853e25", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("02774dd4", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("f1ff3b83", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("916efbae", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("d2bd25c4", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("11979342", ["Orth-Dion", "Orth-Dion (momentum)"]),
-        ("a037bfff", ["Orth-Dion", "Orth-Dion (momentum)"]),
-    ],
+    ("source", "release"), [*product(["study"], RELEASES[1:]), *product(["tiny_study.yaml", "renamed"], RELEASES[-1:])]
 )
-def test_repeat_and_extend_study(cli, labels):
-    if "Paper" in labels:
+def test_repeat_and_extend_study(cli, source):
+    labels = [*STUDY["methods"]]
+    if source == "renamed":
         rename_methods()
+        source, labels = "tiny_study.yaml", ["Paper", "Code"]
     before = snapshot("study", "summary.json")
-    cli(COMMANDS["study"])
+    cli(f"study {source} --quiet --out=study")
     assert snapshot("study", "summary.json") == before
-    cli(COMMANDS["study"] + " --set=seeds=[0,1]")
+    cli(f"study {source} --quiet --out=study --set=seeds=[0,1]")
     assert len(snapshot("study", "summary.json").items() - before.items()) == 2
     methods = compare([Path("study")]).methods
     assert [(method.label, len(method.runs)) for method in methods] == [(label, 2) for label in labels]
 
 
-@second_release
+@pytest.mark.parametrize("release", RELEASES[-1:])
 def test_renamed_method_with_outdated_tuned_values_is_rejected(cli, call):
     rename_methods()
     status, _, errors = call(*COMMANDS["study"].split(), "--set=tuning.trials=3")
@@ -509,33 +475,3 @@ def test_new_folders_record_format_and_revision(cli):
     for file in ("new/environment.json", "moved/bandwidth=1Mbit-s/summary.json"):
         stored = json.loads(Path(file).read_text())
         assert (stored["format_version"], stored["numerics_revision"]) == (FORMAT_VERSION, NUMERICS_REVISION)
-
-
-@pytest.mark.parametrize(
-    ("name", "block", "affected"),
-    [("stacked", "inline", True), ("ray", "stacked", True), ("ray", "inline", False), ("inline", "stacked", False)],
-)
-def test_only_stacked_workers_round_differently_from_the_second_release(name, block, affected):
-    assert bool(list_corrections({"engine": {"name": name, "block": block}}, REVISIONS["2592e72"])) == affected
-
-
-@pytest.mark.parametrize(
-    ("scenario", "affected"),
-    [
-        ({"compression": {"replicas": {"name": "demo"}}}, True),
-        ({"compression": {"replicas": {"name": "demo", "pool_blocks": False}}}, False),
-        ({"schedule": {"name": "muloco", "compression": {"name": "sparseloco"}}}, True),
-        ({"schedule": {"name": "sparseloco", "compression": None}}, False),
-        ({"name": "demo", "schedule": {"name": "pipeline"}}, False),
-    ],
-)
-def test_only_pooled_blocks_differ_from_the_third_release(scenario, affected):
-    assert bool(list_corrections(scenario, REVISIONS["57853e25"])) == affected
-
-
-@pytest.mark.slow
-def test_resumed_runs_of_an_earlier_release_still_decide_the_speeds_of_their_folder(tmp_path):
-    shutil.copytree(locate_fixtures("02774dd4") / "interrupted/demo-ddp", tmp_path / "run")
-    resumed = simdist.resume(tmp_path / "run", progress=False).scenario
-    base = override(resumed, {"compute.software": "fused"})
-    assert keep_stored_speeds(base, tmp_path / "run", print).compute.software is None

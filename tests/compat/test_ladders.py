@@ -43,6 +43,7 @@ def test_ladder_loads_with_the_runs_of_every_rung():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 def test_repeat_and_extend_ladder(cli):
     before = snapshot("ladder", "summary.json")
     cli(COMMANDS["ladder"])

@@ -12,7 +12,7 @@ from tests.optim.torchrun import run_torchrun
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff"])
+@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c"])
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_path):
     script = locate_fixtures(release) / "optimizer_checkpoints.py"
@@ -26,7 +26,7 @@ def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_pat
             assert resumed[form] == pytest.approx(expected[form], abs=1e-7), (name, form)
 
 
-@pytest.mark.parametrize("release", ["d2bd25c4", "11979342", "a037bfff"])
+@pytest.mark.parametrize("release", ["d2bd25c4", "11979342", "a037bfff", "9063c07c"])
 def test_muloco_continues_from_the_middle_of_a_round_to_the_released_results(release, tmp_path):
     script = locate_fixtures(release) / "muloco_checkpoints.py"
     folder = shutil.copytree(script.with_suffix(""), tmp_path / "checkpoints")

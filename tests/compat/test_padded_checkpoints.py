@@ -18,7 +18,7 @@ from tests.compat.make_interrupted import BASE, PADDED_RUNS, UNPADDED_RUNS, UNSE
 from tests.compat.test_checkpoints import copy_run, read_files, read_json
 from tests.runs import resumed_runs
 
-# Revision 9 warns for every module. These tests show that this one keeps its results.
+# These tests show which results the later numerics revisions keep.
 pytestmark = pytest.mark.filterwarnings("ignore:Resumed under another numerics revision")
 call = resumed_runs.call
 RELEASE = "d2bd25c4"
@@ -56,16 +56,10 @@ def assert_resumes_to_the_uninterrupted_results(name, parent, settings, release=
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("name", PADDED_RUNS)
+# A stochastic codec rounds otherwise without the padding, which numerics revision 8 announces.
+@pytest.mark.parametrize("name", [name for name in PADDED_RUNS if "stochastic" not in name])
 def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tmp_path):
     assert_resumes_to_the_uninterrupted_results(name, tmp_path, {"engine": {"name": "inline"}})
-
-
-def test_a_run_that_starts_again_without_a_checkpoint_sends_no_padding(tmp_path):
-    folder = copy_run(f"{RELEASE}/padded-ray", tmp_path)
-    shutil.rmtree(folder / "checkpoints")
-    run = simdist.resume(folder, settings={"engine": {"name": "inline"}, "steps": 1}, progress=False)
-    assert run.scenario.mesh.send_padding is None
 
 
 def assert_resumes_to_the_released_bytes_and_time(name, parent, release):
@@ -83,11 +77,12 @@ def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(nam
 
 
 @pytest.mark.sample(1)
+@pytest.mark.parametrize("release", ["a037bfff", "9063c07c"])
 @pytest.mark.parametrize("name", UNPADDED_RUNS)
-def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, tmp_path):
-    manifest = next(locate_fixtures("a037bfff").glob(f"interrupted/{name}/checkpoints/*/manifest.json"))
+def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, release, tmp_path):
+    manifest = next(locate_fixtures(release).glob(f"interrupted/{name}/checkpoints/*/manifest.json"))
     assert read_json(manifest)["format"] == 6
-    assert_resumes_to_the_released_bytes_and_time(name, tmp_path, "a037bfff")
+    assert_resumes_to_the_released_bytes_and_time(name, tmp_path, release)
 
 
 @pytest.mark.slow
@@ -133,9 +128,10 @@ def test_run_with_resume_continues_a_stored_job(tmp_path, call):
     assert status == 0, errors
 
 
-def test_second_resume_from_the_stored_checkpoint_keeps_the_padding(tmp_path):
-    folder = copy_run(f"{RELEASE}/padded-hsdp", tmp_path)
-    simdist.resume(folder, settings={"steps": 4, "checkpoint.every": None}, progress=False)
-    summary = simdist.resume(folder, settings={"steps": BASE["steps"]}, progress=False).summary
-    assert "mesh_changes" not in summary
-    assert summary["ledger_sha256"] == read_json(FINISHED / "padded-hsdp/summary.json")["ledger_sha256"]
+@pytest.mark.parametrize("case", [f"{RELEASE}/padded-hsdp", "9063c07c/continued-padded"])
+def test_second_resume_keeps_the_padded_state(case, tmp_path):
+    folder = copy_run(case, tmp_path)
+    simdist.resume(folder, settings={"steps": 5, "checkpoint.every": None}, progress=False)
+    run = simdist.resume(folder, settings={"steps": BASE["steps"]}, progress=False)
+    assert "mesh_changes" not in run.summary
+    assert list(run.steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)

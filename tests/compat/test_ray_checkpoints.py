@@ -6,9 +6,9 @@ import simdist
 from tests.compat.test_checkpoints import copy_run, read_files, read_json
 
 CHECKPOINT = "checkpoints/step-00000005"
-FORMATS = {"916efbae": 5, "d2bd25c4": 5, "11979342": 5, "a037bfff": 6}
+FORMATS = {"916efbae": 5, "d2bd25c4": 5, "11979342": 5, "a037bfff": 6, "9063c07c": 6}
 
-# Revision 9 warns for every module. These tests show that this one keeps its results.
+# These tests show that the later numerics revisions keep the results of this run.
 pytestmark = [
     pytest.mark.parametrize("release", FORMATS),
     pytest.mark.filterwarnings("ignore:Resumed under another numerics revision"),

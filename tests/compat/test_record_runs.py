@@ -1,13 +1,11 @@
-"""Runs on records from before numerics revision 5 recognize their data and keep their weights."""
+"""Runs on records from before numerics revision 5 recognize their data."""
 
 import time
 from types import SimpleNamespace
 
 import pytest
 
-from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
-from simdist.storage.schemas import read_yaml
-from tests.compat.test_checkpoints import copy_run
+from simdist.storage.migration.data_hashes import explain_old_hash
 from tests.workloads.test_records import PAIR, TEMPLATE, TURNS, read, write
 
 pytestmark = pytest.mark.slow
@@ -26,9 +24,3 @@ def test_relabeled_records_are_recognized_unless_edited(edit, tmp_path):
     assert data.sha256() != ENVIRONMENT["data_sha256"]
     note = explain_old_hash(time.time(), {}, SimpleNamespace(batches=data), ENVIRONMENT)
     assert (note is None) == bool(edit)
-
-
-@pytest.mark.parametrize(("case", "pinned"), [("lora-chat", {"workload.average_tokens": False}), ("folder-width", {})])
-def test_only_runs_on_records_are_pinned_to_equal_weights(case, pinned, tmp_path):
-    run = copy_run(f"02774dd4/{case}", tmp_path)
-    assert find_former_defaults(run, read_yaml(run / "scenario.yaml")) == pinned

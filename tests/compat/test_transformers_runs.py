@@ -12,8 +12,7 @@ import torch
 import simdist
 from simdist.errors import InputError
 from simdist.runs.input_consistency import DriverInputs
-from simdist.runs.resume import resume, resume_locked
-from simdist.runs.sweep.runner import diff_saved_scenario
+from simdist.runs.resume import resume
 from simdist.scenario.loading import load_scenario
 from tests.compat import test_checkpoints
 from tests.compat.archives import FIXTURES
@@ -48,19 +47,13 @@ def copy_run(case, parent):
 
 @pytest.mark.parametrize("case", ["2592e72/gpt_neox", "2592e72/bart", *FOLDER_RUNS])
 def test_resume_keeps_the_former_model(case, tmp_path):
-    resumed, swept = (copy_run(case, tmp_path / parent) for parent in ("resumed", "swept"))
+    resumed = copy_run(case, tmp_path)
     resume(resumed, {"steps": 5, "checkpoint.every": 5}, False)
     resume(resumed, {"steps": 7}, False)
     assert_original_losses(resumed)
 
-    # A repeated sweep command resumes with the scenario as the user wrote it.
-    written = simdist.Scenario.from_dict(BASE | CASES[case.partition("/")[2]])
-    resume_locked(swept, written, progress=False)
-    assert not diff_saved_scenario(swept, written.to_dict())
-    torch.testing.assert_close(simdist.load(swept).parameters, simdist.load(resumed).parameters, rtol=0, atol=0)
 
-
-@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "a037bfff"])
+@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "9063c07c"])
 @pytest.mark.parametrize("case", FOLDER_RUNS)
 def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     run = copy_run(case, tmp_path)

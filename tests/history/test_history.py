@@ -55,7 +55,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "network": {"topology": "rail-optimised", "collectives": "nccl"},
     },
     "diloco": {"mesh": HSDP, "optimizer": ORTH_DION, "schedule": {"name": "diloco", "every": 2}},
-    "operators": {"mesh": HSDP, "optimizer": {"name": "muon", "lr": 0.02}, "compute": {"software": "eager", "fit": 2}},
+    "operators": {"mesh": HSDP, "optimizer": {"name": "muon", "lr": 0.02}, "compute": {"software": "eager"}},
     "irregular": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}},
     "irregular-ray": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}, "engine": ACTORS},
 }

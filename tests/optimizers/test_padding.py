@@ -10,7 +10,6 @@ from simdist.optimizers import MeshShape
 from simdist.planner.core import plan
 from simdist.reports.compare.warnings import list_warnings
 from simdist.scenario.overrides import override
-from simdist.storage.numerics import list_corrections
 from simdist.storage.run_reader import read_run
 from tests.optimizers.catalogue import CASES
 from tests.runs.resumed_runs import call
@@ -165,7 +164,7 @@ def test_planned_memory_has_padding_only_if_it_is_sent():
     [
         (ORTH_DION, 1, {"mesh.send_padding": True}),
         (MUON, 1, {"mesh.matrix_batches": "owners"}),
-        (MUON, 2, {"mesh.send_padding": "shards"}),
+        (MUON, 2, {"mesh.send_padding": True}),
     ],
 )
 def test_requested_padding_changes_no_parameter_and_is_reported(tmp_path, call, optimizer, replicas, setting):
@@ -183,17 +182,3 @@ def test_requested_padding_changes_no_parameter_and_is_reported(tmp_path, call, 
     warnings = list_warnings([read_run(tmp_path / "bare"), read_run(tmp_path / "padded")])
     for text in (output, " ".join(warnings), *describe_factor_padding(plan(override(scenario, setting)))):
         assert text.count(f"{share:.1%}") == 1
-
-
-@pytest.mark.parametrize(
-    ("changes", "differs"),
-    [
-        ({"wire.factors": "int8"}, True),
-        ({"wire.statistics": "int8"}, True),
-        ({"wire.factors": "bf16"}, False),
-        ({"wire.factors": "int8", "mesh.send_padding": "shards"}, False),
-        ({"wire.factors": "int8", "mesh.shards": 1}, False),
-    ],
-)
-def test_only_codecs_that_mix_elements_belong_to_the_new_revision(changes, differs):
-    assert bool(list_corrections(make_scenario(ORTH_DION, 1, 4, 3, **changes).to_dict(), 7, 8)) == differs

@@ -14,7 +14,7 @@ from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.timing.compute.uncertainty import find_compute_range, read_speed_settings
+from simdist.timing.compute.uncertainty import find_compute_range
 
 SMALL = {"workload.depth": 2, "workload.vocabulary": 4096}
 A40_SHEET = "peak_flops=149.7e12,peak_memory=696e9,memory=48GB"
@@ -67,14 +67,10 @@ def test_a_given_mfu_sets_the_time_at_every_value_and_no_memory(software):
     assert override(plans[0.4].scenario, {"compute.software": "megatron"}).compute.operator_model is not None
 
 
-def test_a_section_that_release_0_4_stored_keeps_its_constants():
-    stored = ComputeSettings().model_dump()
-    assert ComputeSettings.model_validate(stored).fit == 4
-    del stored["fit"]
-    for compute in (ComputeSettings.model_validate(stored), read_speed_settings(stored)):
-        assert compute.operator_model.software.attention == 1.54
-        assert compute.operator_model.device.kernels.sustained == 0.8
-    assert ComputeSettings.model_validate({**stored, "mfu": 0.3}).operator_model is None
+def test_editing_only_the_mfu_of_a_saved_section_makes_it_apply():
+    saved = ComputeSettings().model_dump()
+    assert ComputeSettings.model_validate(saved).operator_model is not None
+    assert ComputeSettings.model_validate({**saved, "mfu": 0.3}).operator_model is None
 
 
 def test_a_v100_computes_in_float16():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from simdist.storage.numerics import list_corrections
 from tests.runs.test_wire_schedule import (
     HIDDEN,
     MATRICES,
@@ -49,10 +48,3 @@ def test_stages_swap_their_whole_gradients_on_every_engine(tmp_path):
     )
     for key in ("params_sha256", "ledger_sha256"):
         assert first.summary[key] == second.summary[key]
-
-
-@pytest.mark.parametrize("option", [{"one_hop": True}, {"send_padding": True}, {"matrix_batches": "owners"}, {}])
-@pytest.mark.parametrize(("replicas", "stages"), [(2, 2), (2, 1), (1, 2)])
-def test_only_stored_pipelines_that_lost_an_option_are_flagged(option, replicas, stages):
-    corrections = list_corrections({"mesh": {"replicas": replicas, "stages": stages, **option}}, 6)
-    assert bool(corrections) == (bool(option) and replicas == stages)

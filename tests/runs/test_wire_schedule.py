@@ -31,6 +31,8 @@ TABLES = {"embedding": {"name": "touched_rows", "codec": INT4}, "head": {"name":
 RECIPE = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "compression.replicas": {"groups": TABLES}}
 NESTEROV = {"name": "sgd", "lr": 0.8, "momentum": 0.6, "nesterov": True}
 BETTER = {"mesh.one_hop": True, "overlap.policy": "dataflow"}
+#: As fast as ``cpu-core``, but without its cost for each operator and bucket.
+FUSED_DEVICE = {"compute.device": "custom", "compute.peak_flops": 1e11}
 
 
 def make_scenario(replicas=2, shards=1, **changes):
@@ -251,7 +253,7 @@ def test_most_of_the_transfer_overlaps_with_the_backward_pass(changes, shards):
     ids=str,
 )
 def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
-    share, notes = measure_exposed_share(1, **changes, **{"compute.fit": 3})  # updates too short to hide a transfer
+    share, notes = measure_exposed_share(1, **changes, **FUSED_DEVICE)  # updates too short to hide a transfer
     assert share > 0.9
     assert len([note for note in notes if note.startswith("overlap")]) == 1
 
@@ -260,7 +262,7 @@ def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
 @pytest.mark.parametrize("shards", [1, 2])
 def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine(tmp_path, shards):
     changes = {**RECIPE, "mesh.one_hop": True, "diagnostics.every": 1, "accumulate": 2}
-    changes["compute.fit"] = 3  # buckets cost no calls, so that overlap can only help
+    changes |= FUSED_DEVICE  # buckets cost no calls, so that overlap can only help
     plain = train(tmp_path / "plain", 2, shards, **changes)
     overlapped = train(tmp_path / "overlapped", 2, shards, **changes, **{"overlap.policy": "dataflow"})
     for key in ("params_sha256", "ledger_sha256"):

@@ -7,7 +7,6 @@ from torch import nn
 import simdist
 from simdist.planner.core import plan
 from simdist.runs.builders import build_task
-from simdist.storage.numerics import list_corrections
 from simdist.workloads import ModuleWorkload
 from tests.schedules.test_async_buffers import make_data, scenario
 
@@ -73,4 +72,3 @@ def test_robust_aggregation_takes_the_median_of_the_buffers(schedule, changes, t
         model(task.batch(worker, 1)[0])
     for name in ("1.running_mean", "1.running_var"):
         torch.testing.assert_close(found[name], torch.stack([x.get_buffer(name) for x in models]).median(0).values)
-    assert any("buffers" in line for line in list_corrections(chosen.to_dict(), 3))

@@ -4,7 +4,6 @@ import pytest
 import torch
 
 from simdist.runs.builders import build_task
-from simdist.storage.numerics import list_corrections
 from tests.engines.events import trained
 from tests.schedules.subgroup_runs import (
     MODEL_BYTES,
@@ -69,8 +68,6 @@ def test_a_replica_keeps_its_aggregators_momentum_between_rounds(name):
     regrouped = scenario(NOLOCO | {"group_size": 3}, 3, steps=4, compression=compression)
     fixed = scenario(diloco, 3, steps=4, compression=compression)
     assert_close(trained(regrouped).params, trained(fixed).params)
-    assert list_corrections(regrouped.to_dict(), since=6)
-    assert not list_corrections(fixed.to_dict(), since=6)
 
 
 def test_alternating_powersgd_sends_a_new_direction_in_every_round():
@@ -79,4 +76,3 @@ def test_alternating_powersgd_sends_a_new_direction_in_every_round():
     initial = build_task(chosen).initial()
     changes = [x - initial[name] for name, x in trained(chosen).params.items() if x.ndim == 2]
     assert [torch.linalg.matrix_rank(change, rtol=1e-9) for change in changes] == [4, 4]
-    assert list_corrections(chosen.to_dict(), since=6)

@@ -33,7 +33,6 @@ NETWORK_CHANGES = {
     "trace": None,
     "outages": [{"start": 0, "duration": 1}],
     "exact_chunks": False,
-    "ideal_owners": True,
     "bandwidth": 1e7,
     "upload": 1e7,
     "latency": "30ms",

@@ -8,7 +8,6 @@ import torch
 from simdist.program.random import normal
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
-from simdist.storage.numerics import list_corrections
 from simdist.workloads import ByteGPT
 from simdist.workloads.byte_gpt import ByteGPTTask
 from simdist.workloads.byte_gpt_stacked import StackedByteGPTLoss
@@ -40,22 +39,6 @@ def test_bfloat16_and_subclasses_use_the_plain_loss():
     assert task.make_stacked_loss(torch.bfloat16) is None
     task.__class__ = Changed
     assert task.make_stacked_loss(None) is None
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_affected"),
-    [
-        ({}, True),
-        ({"engine": {"name": "inline", "device": "cuda"}, "privacy": {"clip": 1}}, True),
-        ({"engine": {"name": "inline", "device": "cuda"}}, False),
-        ({"engine": {"name": "stacked", "device": "cpu"}}, False),
-        ({"engine": {"name": "stacked"}}, False),
-        ({"workload": {"name": "decoder"}}, False),
-    ],
-)
-def test_runs_that_used_vmap_on_a_gpu_have_an_earlier_numerics_revision(changes, is_affected):
-    scenario = {"workload": {"name": "byte_gpt"}, "engine": {"name": "stacked", "device": "cuda"}} | changes
-    assert bool(list_corrections(scenario, since=7)) == is_affected
 
 
 def test_only_the_stacked_engine_uses_it_and_agrees_with_inline(monkeypatch):

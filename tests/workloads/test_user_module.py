@@ -22,7 +22,6 @@ from simdist.program.objective import MicroBatch, RngKey
 from simdist.schedules import Job, LearningRate
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.settings.registry import load_file
-from simdist.storage.numerics import list_corrections
 from simdist.workloads import ModuleWorkload, ParamSpec
 from simdist.workloads.module_adapter.checks import move_and_cast
 from simdist.workloads.user_module import ModuleTask
@@ -417,5 +416,3 @@ def test_mixed_precision_gives_a_target_the_dtype_of_the_output(output_dtype) ->
     difference = task.loss(params, (inputs, target)) - task.loss(params, (inputs, target - 1))
 
     assert difference.item() == pytest.approx(1 if output_dtype else 0, abs=1e-3)
-    scenario = {"workload": {"name": "module"}, "precision": {"output_dtype": output_dtype and "float32"}}
-    assert bool(list_corrections(scenario, since=6, until=7)) == bool(output_dtype)

@@ -41,14 +41,14 @@ def main() -> None:
     call, factor = np.exp(least_squares(compute_residuals, np.log([1e-4, 1.0])).x)
     print(f"The passes take {slowness:.2f} times their estimate. Fitted: {1e6 * call:.0f} us per call, {factor:.1f}x.")
     seconds = {"measured": measured}
-    for name, costs in {"fit=3": None, "fit=4": devices.get("cpu-core").eager}.items():
+    for name, costs in {"fused kernels": None, "cpu-core": devices.get("cpu-core").eager}.items():
         seconds[name] = slowness * estimate_updates(costs)
         for series, chosen in {"fitted": is_fitted, "held out": ~is_fitted}.items():
             errors = np.nanmedian(abs(seconds[name] / measured - 1)[chosen], axis=0)
             print(f"{name}, {series}: median error {errors[0]:.0%}, with buckets {errors[1]:.0%}")
     tables = {name: pd.DataFrame(own, jobs.index, ["update", "with buckets"]) for name, own in seconds.items()}
     tables["measured"]["passes"] = jobs.passes
-    tables["fit=4"]["passes"] = slowness * passes
+    tables["cpu-core"]["passes"] = slowness * passes
     print(f"Milliseconds:\n{(1e3 * pd.concat(tables, axis=1)[~is_fitted]).round(1).to_string()}")
 
 

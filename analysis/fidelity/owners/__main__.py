@@ -47,11 +47,9 @@ def measure() -> None:
         pd.DataFrame(rows).to_csv(MEASURED, index=False, float_format="%.4g")
 
 
-def predict(row: Any, ideal: bool = False) -> tuple[float, int]:
+def predict(row: Any) -> tuple[float, int]:
     """Return the simulated seconds of a measured case, and the payload bytes that all hosts send."""
-    star = Star(
-        bandwidth=row.mbit * 1e6, latency=row.delay_ms / 2e3, mtu=1500, frame_bytes=FRAME_BYTES, ideal_owners=ideal
-    )
+    star = Star(bandwidth=row.mbit * 1e6, latency=row.delay_ms / 2e3, mtu=1500, frame_bytes=FRAME_BYTES)
     selector = AlgorithmSelector(star.network(row.hosts), (1, row.hosts), collectives_named("gloo"))
     size = row.owners * row.chunk_bytes
     [plan] = selector.select_plans("shards", row.op, size, row.owners - 1)
@@ -65,7 +63,6 @@ def compare() -> pd.DataFrame:
     rows = list(table.itertuples())
     return table.assign(
         error=[predict(row)[0] for row in rows] / table.seconds - 1,
-        ideal_error=[predict(row, ideal=True)[0] for row in rows] / table.seconds - 1,
         framing=table.frame_bytes / [predict(row)[1] for row in rows],
     )
 
@@ -77,5 +74,5 @@ if __name__ == "__main__":
         measure()
     compared = compare()
     print(compared.round(3).to_string(index=False))
-    errors = compared.set_index(["series", "op"])[["error", "ideal_error"]].abs()
+    errors = compared.set_index(["series", "op"])["error"].abs()
     print(errors.groupby(level=["series", "op"]).agg(["median", "max"]).round(3))

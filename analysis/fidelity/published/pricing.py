@@ -27,7 +27,7 @@ def model(compute: ComputeSettings) -> ComputeModel:
         compute.memory_bytes_per_second,
         rates=compute.rates,
         launch_seconds=compute.launch_seconds,
-        eager=compute.eager_costs,
+        eager=compute.sheet.eager,
     )
 
 

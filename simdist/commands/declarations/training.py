@@ -92,7 +92,6 @@ def run(
     with freeze_imports():
         from simdist.runs import runner
         from simdist.runs.callbacks import RunCallbacks
-        from simdist.runs.reruns import keep_stored_padding
         from simdist.runs.retime.grids import check_retiming, count_networks
         from simdist.scenario.launch_loading import load_launch
         from simdist.storage.staging import open_run
@@ -115,7 +114,6 @@ def run(
             result = repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
             return _add_retimings(result, out, retime, launch)
         resolved = placement.place(load_scenario(scenario), fixed) if placement else load_scenario(scenario, overrides)
-        resolved = keep_stored_padding(resolved, scenario)
         check_retiming(resolved, networks)
         if ray_address is not None and (name := resolved.engine.name) != "ray":
             raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import Literal
 
 from simdist.files.csv_reader import DecimalSeparator
 from simdist.network.bandwidth_variation import Period, PositiveSeconds
@@ -49,5 +49,3 @@ class BandwidthTrace(Settings):
     bin: PositiveSeconds | None = None
     decimal: DecimalSeparator | None = None
     link: str | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"link"})

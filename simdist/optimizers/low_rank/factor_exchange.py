@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from pydantic import model_validator
@@ -55,8 +55,6 @@ class FactorExchangeSettings(Settings):
     factor_codec: CodecName | None = None
     factor_feedback: bool = True
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"factor_codec", "factor_feedback"})
-
     @model_validator(mode="after")
     def _check_feedback(self) -> Self:
         if self.factor_codec is not None and self.factor_feedback:
@@ -64,8 +62,8 @@ class FactorExchangeSettings(Settings):
         return self
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        # An optimizer that was pickled by an earlier release lacks these settings.
-        defaults = {key: type(self).model_fields[key].default for key in self.saved_if_changed}
+        # A pickled optimizer has only the settings of the release that pickled it.
+        defaults = {key: field.default for key, field in type(self).model_fields.items()}
         super().__setstate__({**state, "__dict__": defaults | state["__dict__"]})
 
     @property

@@ -44,7 +44,7 @@ def split_request(runs: Sequence[Run], folders: Sequence[Path]) -> list[list[Pat
     points: dict[int, list[Path]] = {}
     changing = set()
     for run, own in _assign_folders(runs, folders).items():
-        keys = [key_without_bandwidth(read_retiming_conditions(run, folder)) for folder in own]
+        keys = [key_without_bandwidth(read_retiming_conditions(folder)) for folder in own]
         # The runs' settings may differ, but each has the points of the grid in the same order.
         order = [*dict.fromkeys(keys)]
         for key, folder in zip(keys, own, strict=True):
@@ -87,7 +87,7 @@ def _choose_stored(runs: Sequence[Run]) -> dict[Run, list[Path]]:
 
 def _adopt_retiming(run: Run, folders: Sequence[Path]) -> Run:
     """Return the run with the results in the one of ``folders`` whose bandwidth is nearest to its own."""
-    conditions = {folder: read_retiming_conditions(run, folder) for folder in folders}
+    conditions = {folder: read_retiming_conditions(folder) for folder in folders}
     own_rate = run.bandwidth or 1.0
     folder = min(folders, key=lambda one: abs(math.log((get_bandwidth(conditions[one]) or 1.0) / own_rate)))
     if key_without_bandwidth(conditions[folder]) == key_without_bandwidth(run.conditions):
@@ -149,8 +149,6 @@ def flatten_assumptions(run: Run, conditions: Mapping[str, Any] | None = None) -
     by_operator = speed.operator_model and run.lists_operators
     for key in ("mfu",) if by_operator else ("software", "attention_kernel", "uses_mfu"):
         settings.pop(f"compute.{key}", None)
-    if not (by_operator or speed.sheet.eager):
-        settings.pop("compute.fit", None)
     return {key: value for key, value in settings.items() if key not in _NEUTRAL_KEYS and value not in (None, [])}
 
 

@@ -46,7 +46,6 @@ from simdist.reports.compare.one_site import (
 from simdist.reports.compare.ranking import Ranking, Verdict, rank_methods
 from simdist.reports.compare.run_conditions import find_run_differences
 from simdist.reports.compare.rungs import Rung, split_rungs
-from simdist.reports.compare.stored_labels import modernize_label
 from simdist.reports.compare.timings import (
     Timings,
     collect_timings,
@@ -135,7 +134,7 @@ class ComparisonData:
     def well_tuned(self) -> bool:
         """Whether every method was tuned on several seeds, with an untied optimum inside its tuning grid."""
         known = {label for one in self.tunings for label, tuned in one.data.methods.items() if tuned.is_clear_optimum}
-        return {*map(modernize_label, known)} >= {method.label for method in self.shown}
+        return known >= {method.label for method in self.shown}
 
     @cached_property
     def panel_networks(self) -> dict[str, Mapping[Run, StepColumns]]:
@@ -578,7 +577,7 @@ def add_folder_context(comparison: Comparison, paths: Sequence[Path]) -> Compari
 
 def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Build a comparison from runs that are already read, labeled and retimed; see :func:`compare`."""
-    runs = [replace(run, label=modernize_label(run.label)) for run in runs]
+    runs = [replace(run, label=run.label) for run in runs]
     methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
     baseline: Method | None = methods[0]
     if len(methods) == 1 and len(methods[0].settings) > 1 and by is None:

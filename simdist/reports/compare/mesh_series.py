@@ -10,7 +10,6 @@ from typing import Any, TypeAlias
 from simdist.program.mesh_shape import MeshShape
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.rungs import Rung, format_position
-from simdist.reports.compare.stored_labels import modernize_scenario
 from simdist.storage.config_diff import canonical_json, flatten_config, is_within
 from simdist.storage.grouping import group_by, identify_runs
 from simdist.storage.labels import format_setting
@@ -71,7 +70,7 @@ def _label_without_mesh(methods: Sequence[Method]) -> list[Method]:
     shapes = [*map(_get_shape, methods)]
     names = [method.label for method in methods]
     if len({*names}) == len(names):  # otherwise they come from rungs, which share their labels already
-        settings = [flatten_config(modernize_scenario(method.runs[0].scenario)) for method in methods]
+        settings = [flatten_config(method.runs[0].scenario) for method in methods]
         names = _name_across_meshes(shapes, settings)
     # A method that sets its own mesh is the same on every rung.
     groups = group_by(zip(names, methods, strict=True), lambda named: (named[0], _get_shape(named[1])))

@@ -27,7 +27,6 @@ from simdist.reports.compare.loss_metrics import (
     round_target_up,
     time_to_loss,
 )
-from simdist.reports.compare.stored_labels import modernize_scenario
 from simdist.storage.config_diff import canonical_json
 from simdist.storage.grouping import RunIdentity, format_hyperparameters, group_by, identify_runs
 from simdist.storage.labels import format_setting
@@ -164,7 +163,7 @@ def group_methods(runs: Sequence[Run], by: Sequence[str] | None = None) -> list[
         InputError: if no scenario has a key in ``by``.
     """
     kind = choose_loss_kind(runs, points=1) if runs else "validation"
-    identities = identify_runs([modernize_scenario(run.scenario) for run in runs], by)
+    identities = identify_runs([run.scenario for run in runs], by)
     methods = []
     for label, members in group_by(zip(identities, runs, strict=True), lambda member: member[0].method).items():
         settings = group_by(members, lambda member: canonical_json(member[0].setting)).values()

@@ -24,7 +24,6 @@ from simdist.reports.compare.conditions import (
 )
 from simdist.reports.compare.link_use import LinkUse
 from simdist.reports.compare.methods import Method
-from simdist.reports.compare.stored_labels import modernize_label
 from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.grouping import select_method_settings
@@ -150,7 +149,7 @@ def _read_auxiliary_rates(methods: Sequence[Method], tunings: Sequence[TuningRec
 
 def _list_searches(method: Method, tunings: Sequence[TuningRecord]) -> list[MethodTuning]:
     label = method.runs[0].scenario.get("label")
-    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if modernize_label(name) == label]
+    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if name == label]
     return [tuned for tuned in records if len(tuned.trials) > 1]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from simdist.compat.stored_averages import has_custom_schedule, keeps_replicas_apart, may_score_averages
+from simdist.storage.migration.recordings import has_custom_schedule, keeps_replicas_apart, may_score_averages
 from simdist.storage.run_reader import Run
 from simdist.storage.schemas import Column
 

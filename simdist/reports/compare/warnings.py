@@ -15,7 +15,6 @@ from simdist.reports.compare.budgets import describe_missed_budgets, list_budget
 from simdist.reports.compare.loss_metrics import UNSENT_BYTES, Target
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.privacy import list_privacy_caveats
-from simdist.reports.compare.stored_labels import modernize_label
 from simdist.reports.compare.timings import hash_results
 from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.config_diff import is_within
@@ -24,7 +23,7 @@ from simdist.storage.grouping import group_by
 from simdist.storage.imported_losses import describe_estimate
 from simdist.storage.labels import join_labels, list_labels
 from simdist.storage.launched_scripts import describe_memory_shortage
-from simdist.storage.numerics import infer_revision, list_corrections
+from simdist.storage.numerics import describe_corrections, get_latest_revision
 from simdist.storage.run_reader import Run
 from simdist.storage.tuning_file import TuningRecord, quick_study_name
 from simdist.storage.unused_settings import NEEDS_REPLICAS, drop_shared_notes
@@ -148,20 +147,16 @@ def describe_mesh_changes(runs: Sequence[Run]) -> list[str]:
 
 
 def describe_revisions(runs: Sequence[Run]) -> list[str]:
-    """Return warnings if the runs were trained, or resumed, with simdist versions that compute different losses.
-
-    A run from an older version is flagged only if one of the later changes can affect its scenario.
-    """
+    """Return warnings if the runs were trained, or resumed, with simdist versions that can compute other losses."""
     trained = [run for run in runs if run.summary.get("engine") != "plan" and run.training_environment]
-    revisions = {run: infer_revision(run.training_environment) for run in trained}
-    newest = max(revisions.values(), default=0)
-    missed = {run: list_corrections(run.scenario, revision, newest) for run, revision in revisions.items()}
+    revisions = {run: get_latest_revision(run.training_environment) for run in trained}
     messages = []
-    if reasons := dict.fromkeys(reason for some in missed.values() for reason in some):
-        named = [run for run in trained if missed[run] or revisions[run] == newest]
+    if len(distinct := {*revisions.values()}) > 1:
+        named = _by_value(trained, lambda run: f"revision {revisions[run]}")
+        corrections = describe_corrections(min(distinct), max(distinct))
         messages.append(
-            f"Not comparable across numerics revisions ({_by_value(named, lambda run: f'revision {revisions[run]}')}): "
-            f"{'; '.join(reasons)}. Rerun the older runs before relying on a ranking or average."
+            f"Not comparable across numerics revisions ({named}): {corrections}. "
+            "Rerun the older runs before relying on a ranking or average."
         )
     resumed = [run for run in trained if run.training_environment.get("numerics_changes")]
     return messages + _warn(resumed, "Resumed under another numerics revision (environment.json lists the steps): {}.")
@@ -212,7 +207,7 @@ def list_caveats(
     caveats += list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
-    if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
+    if single := [label for tuning in tunings for label in tuning.single_seed_methods]:
         caveats.append(
             f"Settings were chosen on one seed ({list_labels(single)}): the intervals do not include tuning "
             "error. Add seeds with tuning.seeds."

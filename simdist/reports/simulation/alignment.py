@@ -17,7 +17,7 @@ from simdist.reports.simulation.link_alignment import align_link_use
 from simdist.reports.simulation.run_simulator import RunSimulator
 from simdist.reports.simulation.unsent_averages import charge_unsent_averages
 from simdist.runs.retime.inputs import read_timing_config
-from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
+from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.link_rates import depends_on_bandwidth
 from simdist.storage.labels import join_labels
 from simdist.storage.run_reader import Run
@@ -32,7 +32,7 @@ def list_retimed_folders(runs: Sequence[Run], retime: Mapping[str, list[Any]]) -
     folders: list[Path] = []
     for run in (run for run in runs if retime and (run.path / "retimed").is_dir()):
         points = expand_grid(read_timing_config(run.path, retime), retime)
-        named = (run.path / "retimed" / point.name for point in use_existing_folder_names(points, run.path / "retimed"))
+        named = (run.path / "retimed" / point.name for point in points)
         folders += filter(Path.is_dir, named)
     return folders
 
@@ -125,9 +125,9 @@ def _add_bandwidths(run: Run, rates: Sequence[float], simulator: RunSimulator) -
 
 
 def _align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list[Run], str]:
-    """Time all passes on a GPU at the former default MFU if some runs have it, and return a sentence that says so.
+    """Time all passes on a GPU at the default MFU if some runs have it, and return a sentence that says so.
 
-    The reverse is impossible, because the recordings of releases with that default do not list their operators.
+    The reverse is not always possible, because a recording may not list its operators.
     """
     settings = {run: flatten_assumptions(run) for run in runs}
     devices = {one.get("compute.device") for one in settings.values() if one.get("compute.mfu") == DEFAULT_MFU}

@@ -11,14 +11,14 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.files.yaml_io import dump_yaml
 from simdist.runs.retime.runner import retime_run, retime_runs
 from simdist.runs.site_options import SiteOptions
 from simdist.storage.atomic import atomic_folder
+from simdist.storage.numerics import TIMING_REVISION
 from simdist.storage.output_folder import unwritable_error
-from simdist.storage.recorder import write_json
+from simdist.storage.recorder import Recorder, write_json
 from simdist.storage.run_reader import Run, find_runs
-from simdist.storage.schemas import hash_scenario, read_yaml
+from simdist.storage.schemas import dump_settings, read_yaml
 
 #: Hidden, so that later reports of the folder do not count each run twice.
 _COPIES = ".retimed-runs"
@@ -99,7 +99,7 @@ def _copy_run(run: Run, copy: Path, sites: SiteOptions, fixed: Mapping[str, Any]
             if file.suffix in _RESULT_SUFFIXES and file.name != "network.yaml" and file.is_file():
                 shutil.copyfile(file, copy / file.name)
         scenario = {**run.saved, **read_yaml(retimed / "network.yaml")}
-    (copy / "scenario.yaml").write_text(dump_yaml(scenario), encoding="utf-8")
-    write_json(copy / "environment.json", {**run.environment, "scenario_sha256": hash_scenario(scenario)})
+    write_json(copy / "environment.json", {**run.environment, "timing_revision": TIMING_REVISION})
+    Recorder(copy).write_scenario(dump_settings(scenario))
     write_json(copy / "summary.json", {**run.summary, "overridden": [*fixed], **result.rows[0][1]})
     return result.notes

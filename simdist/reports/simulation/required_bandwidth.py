@@ -39,13 +39,13 @@ from simdist.runs.retime.inputs import (
     read_shown_config,
     reject_time_overflow,
 )
-from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import depends_on_bandwidth
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions, check_overlap_source
 from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.launched_scripts import is_launched
+from simdist.storage.migration.recordings import lacks_costs
 from simdist.storage.repetition import get_repetition
 from simdist.storage.run_reader import Run
 from simdist.timing.compute.useful_work import useful_seconds

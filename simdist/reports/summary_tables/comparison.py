@@ -15,7 +15,6 @@ from simdist.reports.compare.loss_metrics import Target, describe_smoothing, fin
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.missed_targets import find_near_misses
 from simdist.reports.compare.ranking import Verdict, rank_methods
-from simdist.reports.compare.stored_labels import modernize_label
 from simdist.reports.compare.traffic import accumulate_slow_link_bytes
 from simdist.reports.summary_tables.base import (
     RATIO_SCALES,
@@ -280,13 +279,11 @@ def tuning_table(tuning: TuningRecord) -> Table:
         seeds = ", ".join(map(str, trial.seeds))
         value = Cell(f"{loss:.4g}", loss) if math.isfinite(loss) else Cell(trial.status.replace("done", "–"))
         remark = "chosen" if chosen else "may be as good" if id(trial) in tied else ""
-        rows.append(
-            [modernize_label(label), format_hyperparameters(trial.changes) or "unchanged", seeds, value, remark]
-        )
+        rows.append([label, format_hyperparameters(trial.changes) or "unchanged", seeds, value, remark])
     header = ["method", "trial", "seeds", tuning.data.metric.replace("_", " "), ""]
     notes = []
     if tuning.grid_edges:
         notes.append(f"Not bracketed, so a better value may lie outside the grid: {'; '.join(tuning.grid_edges)}.")
     if tied:
         notes.append("May be as good: the chosen setting's lead is within one standard deviation across seeds.")
-    return Table("tuning", "Tuning trials", header, rows, modernize_label(" ".join(notes)))
+    return Table("tuning", "Tuning trials", header, rows, " ".join(notes))

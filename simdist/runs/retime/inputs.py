@@ -13,8 +13,6 @@ from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.event_log import EventLog
-from simdist.compat.exact_chunks import pin_exact_chunks
-from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.machine.parallel_calls import Reads, has_cluster
@@ -36,7 +34,7 @@ from simdist.storage.launched_scripts import is_launched
 from simdist.storage.operation_log import ProgramFile, StepCycle, read_program
 from simdist.storage.repetition import get_repetition
 from simdist.storage.run_reader import Run
-from simdist.storage.schemas import Environment, hash_scenario, read_json, read_yaml
+from simdist.storage.schemas import Environment, is_scenario_edited, read_json, read_yaml
 
 
 def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
@@ -51,15 +49,13 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
             timing settings (:mod:`simdist.files.import_trust`).
     """
     file = run / "scenario.yaml"
-    saved_hash = read_json(run / "environment.json", Environment).get("scenario_sha256")
     data = read_yaml(file)
-    if saved_hash not in (None, hash_scenario(data)):
+    if is_scenario_edited(run, read_json(run / "environment.json", Environment)):
         raise InputError(
             f"{file} was changed after the run (it does not match scenario_sha256 in environment.json), so it no "
             "longer describes the recorded steps; expected the file as the run wrote it. Restore it and change "
             "settings with `simdist retime --set network.KEY=VALUE`, or run the changed scenario in a new folder"
         )
-    data = pin_exact_chunks(run, upgrade_stored_scenario(data, warn=True))
     sections = {key: data[key] for key in ("mesh", *TIMING_SECTIONS) if key in data}
     for key, values in (given or {}).items():
         _drop_replaced_section(sections, key, values)
@@ -75,7 +71,7 @@ def read_shown_config(run: Run, given: Mapping[str, Iterable[Any]] | None = None
         given = {"compute.profile": [], **(given or {})}
     settings = read_timing_config(run.recorded_path, given)
     if run.timed_path != run.recorded_path:
-        data = upgrade_stored_scenario({**run.saved, **read_yaml(run.timed_path / "network.yaml")})
+        data = {**run.saved, **read_yaml(run.timed_path / "network.yaml")}
         settings = override(settings, {key: data[key] for key in TIMING_SECTIONS if key in data})
     shared = {CONNECTIONS_KEY: run.connections} if run.connections else {}
     return override(settings, {**run.changes, **shared})

@@ -29,9 +29,9 @@ from simdist.runs.replay.recording import Replay
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
 from simdist.runs.retime.launch_headline import summarize_steps
 from simdist.runs.retime.launch_shares import assess_caveats, assess_memory
-from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
 from simdist.scenario.timing_config import Conditions
+from simdist.storage.migration.recordings import lacks_costs
 from simdist.storage.operation_log import ProgramFile, Recording, read_program
 from simdist.storage.perfetto import PerfettoTrace
 from simdist.storage.retimed_tables import LedgerTable, StepsTable

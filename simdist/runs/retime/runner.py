@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, join_first
-from simdist.files.folder_format import RUNGS_FOLDER, infer_format, read_json_or_empty
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, RUNGS_FOLDER
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.parallel_calls import Reads, has_cluster, map_calls
 from simdist.machine.progress_bars import track
@@ -19,10 +19,9 @@ from simdist.network.route_latency import count_latencies, format_latency
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import names_outside_inputs, read_timing_config, reject_time_overflow, was_launched
-from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
 from simdist.runs.site_options import NO_SITES, SiteOptions, describe_sites
-from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
+from simdist.runs.sweep.grid import expand_grid
 from simdist.runs.timing_builders import review_backend
 from simdist.scenario.link_rates import (
     check_bandwidth_used,
@@ -37,9 +36,11 @@ from simdist.settings.named_config import to_plain_data
 from simdist.storage.atomic import TEMP_SUFFIX, atomic_folder
 from simdist.storage.imported_losses import describe_estimate, describe_files
 from simdist.storage.launched_scripts import describe_memory_shortage
+from simdist.storage.migration.recordings import MISSING_COSTS_NOTE, MISSING_SCOPES_NOTE, lists_scopes
+from simdist.storage.numerics import FORMER_TIMES_NOTE
 from simdist.storage.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
 from simdist.storage.recorder import write_json
-from simdist.storage.schemas import Summary, read_json
+from simdist.storage.schemas import Environment, Summary, has_former_times, read_json
 from simdist.storage.stored_mesh import BUBBLES_NOTE
 
 #: Traces are written only for up to this many networks, because tracing takes longer than retiming.
@@ -48,8 +49,6 @@ MAX_TRACED_NETWORKS = 10
 _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.json", "summary.json"})
 #: Seconds to wait for another command that is writing to the same parent folder.
 LOCK_TIMEOUT_SECONDS = 60.0
-#: The first format of run folders whose operations name the parameters that they work on.
-_FORMAT_WITH_SCOPES = 5
 
 
 class _SettingsFormatter:
@@ -67,7 +66,7 @@ class _SettingsFormatter:
                     self._format_setting(section, *item) for item in to_plain_data(settings, conditions.kinds).items()
                 ]
                 self._sections[section] = settings, "".join([f"{section}:\n", *lines])
-        return "".join(text for _, text in self._sections.values())
+        return "".join([f"{FORMAT_KEY}: {FORMAT_VERSION}\n", *(text for _, text in self._sections.values())])
 
     def _format_setting(self, section: str, key: str, value: Any) -> str:
         text = section, key, repr(value)
@@ -213,7 +212,7 @@ def retime_run(
         if sites:  # a report shows such a retiming as a run of its own
             recorded.summary["overridden"] = [*grid]
         target = target or run / "retimed"
-        points = use_existing_folder_names(expand_grid(saved, grid), target)
+        points = expand_grid(saved, grid)
         for point in points:
             check_overlap_source(point.scenario.overlap, launched)
         varies_bandwidth = "network.bandwidth" in over
@@ -253,8 +252,10 @@ def retime_run(
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
     needs_scopes = saved.mesh.replicas > 1 and any(point.scenario.overlap.overlaps_updates for point in points)
-    if needs_scopes and infer_format(read_json_or_empty(run / "environment.json")) < _FORMAT_WITH_SCOPES:
-        notes.append(f"{run.name}: an earlier release recorded no dependencies, so it overlaps only as under fsdp")
+    if needs_scopes and not lists_scopes(read_json(run / "environment.json", Environment)):
+        notes.append(f"{run.name}: {MISSING_SCOPES_NOTE}")
+    if has_former_times(run):
+        notes.append(FORMER_TIMES_NOTE)
     if saved.mesh.stages > 1 and explained:
         notes.append(BUBBLES_NOTE)
     if source := describe_files([recorded.summary]):

@@ -5,13 +5,12 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Any, Generic
 
 from simdist.errors import InputError
 from simdist.machine.limits import SWEEP_POINT_LIMIT
-from simdist.runs.sweep.naming import LABEL, folder_name, list_former_folder_names
+from simdist.runs.sweep.naming import LABEL, folder_name
 from simdist.scenario.overrides import S, override
 
 
@@ -57,9 +56,3 @@ def expand_grid(
             )
         points[name] = point
     return list(points.values())
-
-
-def use_existing_folder_names(points: Sequence[GridPoint[S]], out: Path) -> list[GridPoint[S]]:
-    """Give sweep points the folder names that earlier releases used, if such folders already exist in ``out``."""
-    existing = ([name for name in list_former_folder_names(one.changes) if (out / name).is_dir()] for one in points)
-    return [replace(point, name=names[0]) if names else point for point, names in zip(points, existing, strict=True)]

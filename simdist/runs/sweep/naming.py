@@ -13,7 +13,6 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from simdist.compat.import_paths import shorten_import_paths
 from simdist.errors import InputError
 from simdist.settings.named_config import to_plain_data
 from simdist.url_redaction import redact_data
@@ -66,19 +65,18 @@ def label_differences(values: Sequence[Any]) -> list[str]:
     return labels
 
 
-def folder_name(changes: Mapping[str, Any], by_module: bool = False) -> str:
+def folder_name(changes: Mapping[str, Any]) -> str:
     """Return the folder name for a sweep point, or ``all`` if the point has no overrides.
 
     Args:
         changes: the point's overrides by dotted key. The value of ``label`` is used without a ``key=`` prefix.
-        by_module: whether to name a user's classes by module, as releases up to 0.8.0 did for a script's siblings.
 
     Raises:
         InputError: if the label has no characters that are valid in a folder name.
     """
     parts = []
     for key, title in shorten_keys(list(changes)).items():
-        whole = value_label(shorten_import_paths(_explicit_fields(changes[key])) if by_module else changes[key])
+        whole = value_label(changes[key])
         if key == LABEL:
             parts.append(_sanitize(whole))
             if not parts[-1]:
@@ -90,18 +88,12 @@ def folder_name(changes: Mapping[str, Any], by_module: bool = False) -> str:
             if len(whole) <= _MAX_VALUE_LENGTH
             else whole[:_MAX_VALUE_LENGTH].rpartition("-")[0] or whole[:_MAX_VALUE_LENGTH]
         )
-        parts.append(_with_hash(f"{title}={short}", f"{title}={whole}", changes[key], by_module))
+        parts.append(_with_hash(f"{title}={short}", f"{title}={whole}", changes[key]))
     name = ",".join(parts) or "all"
-    return _with_hash(name, name, changes, by_module)
+    return _with_hash(name, name, changes)
 
 
-def list_former_folder_names(changes: Mapping[str, Any]) -> list[str]:
-    """Return a sweep point's longer folder name of version 0.1, and the one with its classes named by module."""
-    whole = ",".join(f"{title}={value_label(changes[key])}" for key, title in shorten_keys(list(changes)).items())
-    return [_with_hash(whole or "all", whole or "all", changes, digits=8), folder_name(changes, by_module=True)]
-
-
-def _with_hash(text: str, whole: str, value: Any, by_module: bool = False, digits: int = 6) -> str:
+def _with_hash(text: str, whole: str, value: Any) -> str:
     """Turn ``text`` into a valid folder name, appending a hash of ``value`` if information was lost.
 
     ``whole`` is the unabridged text; any difference from it counts as a loss.
@@ -109,8 +101,7 @@ def _with_hash(text: str, whole: str, value: Any, by_module: bool = False, digit
     name = _sanitize(text)[:_MAX_NAME_LENGTH].strip("-.")
     if name == whole.replace("/", "-"):
         return name
-    data = shorten_import_paths(_plain(value)) if by_module else _plain(value)
-    return f"{name}-{hashlib.sha256(repr(redact_data(data)).encode()).hexdigest()[:digits]}"
+    return f"{name}-{hashlib.sha256(repr(redact_data(_plain(value))).encode()).hexdigest()[:6]}"
 
 
 def _sanitize(text: str) -> str:

@@ -9,31 +9,34 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
-from simdist.compat.resumed_inputs import align_point
-from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
 from simdist.runs.observers import RunObserver, SweepObserver
-from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
+from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.start_state import StartState, describe_other_versions
 from simdist.runs.sweep import grid as combinations
-from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
 from simdist.runs.sweep.naming import LABEL
 from simdist.runs.sweep.sweep_file import write_sweep_file
 from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
 from simdist.scenario import Scenario, Sweep
-from simdist.scenario.validation_errors import validate_settings
 from simdist.settings.units import format_time
 from simdist.storage.atomic import write_text_atomically
 from simdist.storage.config_diff import describe_differences, flatten_with_indices
+from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
-from simdist.storage.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
+from simdist.storage.schemas import (
+    Environment,
+    is_scenario_edited,
+    read_json,
+    read_summary,
+    read_unmigrated_yaml,
+    read_yaml,
+)
 from simdist.storage.unused_settings import drop_shared_notes, parse_unused_key
-from simdist.url_redaction import redact_data
 from simdist.user_frames import LOCATION_PREFIX, describe_error
 
 #: One point of a sweep.
@@ -174,16 +177,11 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
         environment = read_json(folder / "environment.json", Environment)
     except InputError as error:
         return str(error)
-    saved_hash = environment.get("scenario_sha256")
-    was, now = flatten_with_indices(align_point(folder, saved, wanted), free), flatten_with_indices(wanted, free)
-    # If the file is unedited, most keys that it lacks were added in a later version of simdist.
-    keys = was if saved_hash in (None, hash_scenario(saved)) else dict.fromkeys([*was, *now])
-    enabled = select_added_keys((key for key in now if key not in keys), saved, wanted)
-    compared = {key: value for key, value in now.items() if key in keys or key in enabled}
-    differences = describe_differences(was, compared, (*EXECUTION_SECTIONS, *free))
+    was = flatten_with_indices(adopt_added_keys(saved, wanted), free)
+    differences = describe_differences(was, flatten_with_indices(wanted, free), (*EXECUTION_SECTIONS, *free))
     code = compare_user_code(environment, wanted)
     differences += [f"the code of {code.describe(key)}" for key in code.certain]
-    if not differences and keys is not was:
+    if not differences and is_scenario_edited(folder, environment):
         return (
             "its scenario.yaml was edited or belongs to another run: it does not match scenario_sha256 in "
             "environment.json"
@@ -192,32 +190,31 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
 
 
 def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str, Point]:
-    """Find the runs of methods whose label has changed, so that they are neither retrained nor reported twice.
+    """Find the runs that are stored under another name, so that they are neither retrained nor reported twice.
+
+    A name changes with a method's label, and with the keys of a swept section, which a later release may extend.
 
     Returns:
         expected folder name -> the sweep point, with its name changed to that of the existing folder.
     """
-    missing = [point for point in wanted if LABEL in point.changes and is_vacant(out / point.name)]
+    taken = {point.name for point in wanted}
+    stored = sorted(file.parent for file in out.glob("[!.]*/scenario.yaml") if file.parent.name not in taken)
+    missing = [(point, point.scenario.to_dict()) for point in wanted if stored and is_vacant(out / point.name)]
     # Execution settings identify a run only if the sweep varies them.
     varied = {key.partition(".")[0] for keys in (sweep.over, *sweep.methods.values()) for key in keys}
     ignored = {*EXECUTION_SECTIONS} - varied | {LABEL}
-    taken, labels = {point.name for point in wanted}, {point.scenario.label for point in wanted}
+    labels = {point.scenario.label for point in wanted}
     renamed: dict[str, Point] = {}
-    for folder in sorted(file.parent for file in out.glob("[!.]*/scenario.yaml")):
-        if folder.name in taken or folder.is_symlink() or detect_folder_kind(folder) != "run":
+    for folder in stored:
+        if folder.is_symlink() or detect_folder_kind(folder) != "run":
             continue
-        for point in missing:
-            settings = point.scenario.to_dict()
-            if point.name in renamed or diff_saved_scenario(folder, settings):
-                continue
+        with suppress(InputError):  # reports name a damaged run
             saved = read_yaml(folder / "scenario.yaml")
-            if saved.get(LABEL) in labels - {point.scenario.label}:
-                continue
-            # unlike_saved() skips keys that the file lacks, which may be all that distinguishes two methods.
-            shared = {key: settings[key] for key in ignored & settings.keys()}
-            with suppress(InputError):
-                stored = validate_settings(Scenario, {**align_scenario(saved, settings), **shared}).to_dict()
-                if redact_data(stored) == redact_data(settings):
+            for point, settings in missing:
+                if point.name in renamed or saved.get(LABEL) in labels - {point.scenario.label}:
+                    continue
+                is_equal = not describe_differences(adopt_added_keys(saved, settings), settings, ignored)
+                if is_equal and not diff_saved_scenario(folder, settings):
                     renamed[point.name] = replace(point, name=folder.name)
                     break
     return renamed
@@ -226,7 +223,7 @@ def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str,
 def relabel(folder: Path, label: str | None) -> None:
     """Change the label of a saved run. The scenario hash excludes it, so the run does not count as edited."""
     file = folder / "scenario.yaml"
-    saved = read_yaml(file)
+    saved = read_unmigrated_yaml(file)
     if saved.get(LABEL) != label:
         with lock_folder(folder):
             write_text_atomically(file, dump_yaml({**saved, LABEL: label}))
@@ -285,8 +282,7 @@ def open_sweep(
     Yields:
         The arguments ``all_points``, ``ready`` and ``ended`` of :func:`run_points`.
     """
-    sweep = sweep.model_copy(update={"base": keep_stored_speeds(sweep.base, out, board.print_line)})
-    all_points = combinations.use_existing_folder_names(points or expand_sweep(sweep), out)
+    all_points = [*(points or expand_sweep(sweep))]
     pin_user_code({point.name: point.scenario.to_dict() for point in all_points})
     with claim_folder(out, "sweep", several=True) as claim:
         renamed = match_renamed(all_points, sweep, out)

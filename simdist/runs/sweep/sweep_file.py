@@ -10,21 +10,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.import_paths import adopt_import_paths
-from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
-from simdist.files.yaml_io import dump_yaml
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
-from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.grid import GridPoint
 from simdist.runs.sweep.naming import LABEL
 from simdist.runs.user_code import compare_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.storage.atomic import write_text_atomically
 from simdist.storage.config_diff import canonical_json, describe_differences, flatten_with_indices
+from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import is_vacant, keep_variant, name_variant
-from simdist.storage.schemas import Environment, SavedSweep, parse_stored_yaml, read_json, read_yaml
+from simdist.storage.schemas import Environment, SavedSweep, dump_settings, parse_stored_yaml, read_json, read_yaml
 
 SWEEP_FILE = "sweep.yaml"
 
@@ -44,7 +41,7 @@ def write_sweep_file(
     copies = []
     given = parse_stored_yaml(text)
     try:
-        stored = adopt_import_paths(read_yaml(file, SavedSweep), given)
+        stored = adopt_added_keys(read_yaml(file, SavedSweep), given)
     except InputError:  # a new folder, or a damaged file that has nothing to keep
         stored = given
     # Messages give only the folder's name, because `out` may be the temporary copy of a URL.
@@ -58,7 +55,7 @@ def write_sweep_file(
         if merged is None:
             target = name_variant(file, text)
         else:
-            text = dump_yaml(merged)
+            text = dump_settings(merged)
         if differences:
             warn_caller(
                 f"{out.name!r} already holds another sweep ({join_first(differences, 4)}). Its runs ({listed}) and its "
@@ -81,11 +78,8 @@ def _diff_settings(stored: Mapping[str, Any], given: Mapping[str, Any]) -> list[
     """Describe how two sweeps differ in the settings that neither varies, and in the methods that both have."""
     free = (*EXECUTION_SECTIONS, *stored.get("over", {}), *given["over"])
     base = stored.get("base")
-    aligned = align_scenario(base, given["base"], defaults=True) if isinstance(base, Mapping) else {}
-    before = flatten_with_indices(aligned, free)
+    before = flatten_with_indices(base if isinstance(base, Mapping) else {}, free)
     now = flatten_with_indices(given["base"], free)
-    added = select_added_keys((key for key in now if key not in before), aligned, given["base"])
-    now = {key: value for key, value in now.items() if key in before or key in added}
     before |= flatten_with_indices(stored.get("fixed") or {}, free)
     now |= flatten_with_indices(given["fixed"], free)
     before["global_batch"] = stored.get("global_batch")

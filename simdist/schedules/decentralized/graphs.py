@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import model_validator
@@ -68,8 +68,6 @@ class GraphSettings(Settings):
     redraw: bool | None = None
     graph_seed: NonNegativeInt | None = None
     edges: tuple[tuple[Edge, ...], ...] | None = None
-
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset(_OPTIONS)
 
     @model_validator(mode="before")
     @classmethod

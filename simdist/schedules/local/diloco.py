@@ -51,7 +51,6 @@ class DiLoCo(OuterLoopSchedule):
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(**OUTER_DEFAULTS))
     offload: bool = False
 
-    saved_if_changed: ClassVar[frozenset[str]] = OuterLoopSchedule.saved_if_changed | {"offload"}
     conflicts: ClassVar[Conflicts] = {"outer_modes": "evaluates the parameters that its outer optimizer trains"}
 
     @property

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from statistics import fmean
-from typing import ClassVar
 
 from pydantic import Field
 
@@ -46,8 +45,6 @@ class MuLoCo(CompressedDiLoCo):
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(lr=0.8, momentum=0.9, nesterov=True))
     compression: CompressionSetting = Field(default_factory=lambda: ErrorFeedback(codec="minmax(bits=2)", decay=0.9))
     outer_decay: bool = False
-
-    saved_if_changed: ClassVar[frozenset[str]] = CompressedDiLoCo.saved_if_changed | {"outer_decay"}
 
     def compute_matrix_scale(self, job: Job, step: int) -> float:
         if not self.outer_decay:

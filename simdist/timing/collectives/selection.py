@@ -88,7 +88,7 @@ class AlgorithmSelector:
         estimate_seconds = partial(self.uncontended_seconds, group, op, size, root, read=read)
         if op not in OWNER_OPS:
             return self._collectives.choose(op, size, shape, root, estimate_seconds)
-        if isinstance(self._collectives, OwnerCalls) and not self._network.ideal_owners:
+        if isinstance(self._collectives, OwnerCalls):
             return self._collectives.choose_for_owners(op, shape, estimate_seconds)
         even, _ = OWNER_OPS[op]
         return OwnerExchange.from_plan(self._choose(group, shape, even, size, 0, read), even, shape)

@@ -22,7 +22,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.errors import InputError, suggest, warn_deprecated
+from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.settings.units import parse_time
@@ -36,7 +36,7 @@ class MethodProfile(NamedTuple):
     """The times that ``simdist measure`` found for a scenario, which is given as plain data.
 
     Attributes:
-        forward_flops: of one worker's step, which tell a model from its edited code. Files of release 0.8.0 lack them.
+        forward_flops: of one worker's step, which tell a model from its edited code. None if they are unknown.
     """
 
     scenario: Mapping[str, Any]
@@ -93,8 +93,6 @@ def read_profile(path: str) -> ProfileFile:
                 seconds[purpose, str(name)] = _parse_seconds(each, f"{path}, {purpose}.{name}")
         else:
             seconds[purpose, None] = _parse_seconds(value, f"{path}, {purpose}")
-            if purpose == OPTIMIZER:
-                warn_deprecated(f"`optimizer: {value}` in {path}", f"`optimizer: {{OPTIMIZER_NAME: {value}}}`")
     return ProfileFile(path, seconds)
 
 

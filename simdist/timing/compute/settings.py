@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 from typing_extensions import Self
 
-from simdist.compat.compute_settings import pin_early_fit, upgrade_compute
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
 from simdist.settings import (
@@ -31,8 +30,6 @@ from simdist.settings.named_config import ComponentKind
 from simdist.settings.units import Bytes, Seconds
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, DeviceSpec, SourcedValue, describe_pcie_gpu, devices
-from simdist.timing.compute.eager_costs import EagerCosts
-from simdist.timing.compute.earlier_fits import SOFTWARE_BY_FIT, restore_first_rates
 from simdist.timing.compute.operator_model import (
     NEWTON_SCHULZ_FACTOR,
     SOFTWARE,
@@ -98,8 +95,6 @@ class WorkerGroup(Settings):
     peak_flops: PositiveFloat | None = None
     peak_memory: PositiveFloat | None = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"peak_flops", "peak_memory"})
-
     @model_validator(mode="after")
     def _check_data_sheet(self) -> WorkerGroup:
         if {self.peak_flops is None, self.peak_memory is None} != {self.device != CUSTOM_GPU}:
@@ -147,8 +142,6 @@ class ComputeSettings(Settings):
         attention_kernel: the kernel of fused attention: ``flash1`` (FlashAttention-1 and its Triton port), ``flash2``
             (also PyTorch's default), or ``tuned`` for the GPU's architecture (cuDNN, FlashAttention-3). Null selects
             ``tuned`` for ``megatron``, ``flash2`` for ``eager`` and ``fused``, and an average for ``unknown``.
-        fit: the version of the constants of ``software`` and ``cpu-core``. Stored runs keep their times, with 1 from
-            simdist 0.4, 2 from 0.5, and 3 from 0.6 and 0.7.
         loss_chunks: for the memory of plans, the number of pieces in which the head and its loss run, so that the
             whole logits never exist, as with Liger's kernels.
         fused_optimizer: for the memory of plans, whether an elementwise optimizer works without a temporary copy of its
@@ -187,7 +180,6 @@ class ComputeSettings(Settings):
     device: str = "h100"
     software: SoftwareName | None = "unknown"
     attention_kernel: AttentionKernel | None = None
-    fit: Literal[1, 2, 3, 4] = 4
     loss_chunks: PositiveInt = 1
     fused_optimizer: bool = False
     scale: PositiveFloat | None = None
@@ -212,17 +204,15 @@ class ComputeSettings(Settings):
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"attention_kernel", "scale", "loss_chunks", "fused_optimizer", "uses_mfu"}
-    )
-
     @model_validator(mode="before")
     @classmethod
     def _prefer_given_mfu(cls, data: Any) -> Any:
         if not isinstance(data, Mapping):
             return data
-        # Releases without ``software`` stored ``mfu`` in every run, so this also keeps their times.
-        return upgrade_compute(data) or complete_speed_settings(pin_early_fit(data))
+        completed = complete_speed_settings(data)
+        if completed.get("software") and completed.get("mfu", DEFAULT_MFU) != DEFAULT_MFU:
+            completed["uses_mfu"] = True  # saved settings list both keys, and a user may edit only `mfu`
+        return completed
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy, in which a new ``mfu`` replaces ``software`` as it does in the constructor."""
@@ -339,14 +329,8 @@ class ComputeSettings(Settings):
         bandwidth = self.memory_bytes_per_second
         if self.software is None or self.uses_mfu or self.sheet.kernels is None or bandwidth is None:
             return None
-        software = select_software(self.software, self.sheet.kernels, SOFTWARE_BY_FIT[self.fit], self.attention_kernel)
-        model = OperatorModel(self.sheet, software, bandwidth, self.tf32)
-        return restore_first_rates(model, self.device) if self.fit == 1 else model
-
-    @property
-    def eager_costs(self) -> EagerCosts | None:
-        """The cost of unfused operators outside the passes, or None if those are timed as fused kernels."""
-        return self.sheet.eager if self.fit >= 4 else None
+        software = select_software(self.software, self.sheet.kernels, kernel=self.attention_kernel)
+        return OperatorModel(self.sheet, software, bandwidth, self.tf32)
 
     @property
     def typical_rate(self) -> float:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from simdist.compat.compute_settings import normalize_software, upgrade_compute
 from simdist.settings import validate_stored_fields
 from simdist.timing.compute.device_specs import CUSTOM_GPU, devices
 from simdist.timing.compute.settings import ComputeSettings
@@ -60,7 +59,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
         return GIVEN_MFU
     unmeasured = GUESSED_MFU
     if (kernels := compute.sheet.kernels) is not None:
-        low, high = BY_SOFTWARE[normalize_software(dict(compute))["software"]]
+        low, high = BY_SOFTWARE[compute.software or "unknown"]
         factors = GUESSED_RATES if kernels.is_guess else ComputeRange(1.0, 1.0)
         unmeasured = ComputeRange(low * factors.low, high * factors.high)
     if compute.scale is None:
@@ -82,6 +81,6 @@ def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:
     """Return the settings of a stored ``compute`` section that decide how passes are timed. No code is loaded."""
     if stored.get("device") not in (*devices.names(), CUSTOM_GPU):
         return ComputeSettings(software=None)
-    keys = ("device", "software", "fit", "scale", "mfu", "uses_mfu", "profile", "peak_flops", "peak_memory")
-    given = {"software": None} | {key: x for key, x in (upgrade_compute(stored) or stored).items() if key in keys}
+    keys = ("device", "software", "scale", "mfu", "uses_mfu", "profile", "peak_flops", "peak_memory")
+    given = {"software": None} | {key: x for key, x in stored.items() if key in keys}
     return ComputeSettings.model_construct(**validate_stored_fields(ComputeSettings, "compute", given))

@@ -68,8 +68,6 @@ def simulate(library, op, owners, chunk=CHUNK, **links):
 def test_gloo_has_the_closed_form_of_its_calls(op, times, sent):
     for owners, chunks in enumerate(times, start=1):
         assert simulate("gloo", op, owners) == (pytest.approx(chunks * CHUNK), sent * owners * CHUNK)
-        ideal = simulate("direct" if "all" in op else "ring", op, owners)
-        assert simulate("gloo", op, owners, ideal_owners=True) == ideal
 
 
 @pytest.mark.external

@@ -34,6 +34,8 @@ ADVANTAGES = {
     "overlap policy": (DATAFLOW, {}, None),
     "policy that suits one side": ({"overlap.policy": "fsdp"}, {"overlap.policy": "fsdp"}, None),
 }
+#: As fast as ``cpu-core``, but without its cost for each operator and bucket.
+FUSED_DEVICE = {"compute.device": "custom", "compute.peak_flops": 1e11}
 
 
 def collect_outputs(folder, capsys, monkeypatch):
@@ -85,7 +87,7 @@ def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, c
     if not other.keys() & {"clip_grad_norm", "overlap.policy"}:
         draw.shuffle(labels)
     sides = {
-        label: {"workload.depth": 1, "compute.fit": 3, **side}
+        label: {"workload.depth": 1, **FUSED_DEVICE, **side}
         for label, side in zip(labels, (favored, other), strict=True)
     }
     rates = {label: draw.uniform(0.02, 0.03) for label in labels}
@@ -216,7 +218,7 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
 
 
 def test_connections_that_limit_nothing_are_neither_changed_nor_named(tmp_path):
-    settings = {**LONG_LINK, "network.window": "1GB", "compute.fit": 3}
+    settings = {**LONG_LINK, "network.window": "1GB", **FUSED_DEVICE}
     plan_run(tmp_path, "AdamW", **settings)
     plan_run(tmp_path, "DiLoCo", optimizer="AdamW", schedule={"name": "diloco", "every": 2}, **settings)
     assert build_comparison([tmp_path]).condition_notes == []

@@ -1,21 +1,14 @@
 """Updates on ``cpu-core`` cost what real jobs measured, and stored runs keep their former times."""
 
-import json
 from dataclasses import replace
 
 import pandas as pd
 import pytest
 
-import simdist
 from analysis.fidelity.cpu_updates.__main__ import MEASURED
 from analysis.fidelity.cpu_updates.cases import FITTED, build_methods
 from analysis.fidelity.cpu_updates.predict import RecordedJob
-from simdist import ComputeSettings
 from simdist.communication.descriptors import ComputeOp
-from simdist.compat.compute_settings import normalize_software
-from simdist.reports.compare.assumptions import flatten_assumptions
-from simdist.runs.reruns import keep_stored_speeds
-from simdist.scenario.overrides import override
 from simdist.timing.compute.codec_times import FREE_CODEC_TIMES
 from simdist.timing.compute.eager_costs import EagerCosts
 from simdist.timing.compute.roofline import ComputeModel
@@ -45,28 +38,6 @@ def test_the_smallest_jobs_updates_are_within_a_factor_of_three():
     jobs = pd.read_csv(MEASURED).query("width == 64 and depth == 2").set_index("method")
     scenarios = build_methods(FITTED[0])
     for method in ("32-bit Muon", "32-bit Orth-Dion"):
-        estimated = RecordedJob(scenarios[method]).estimate_update(scenarios[method].compute.eager_costs)
+        estimated = RecordedJob(scenarios[method]).estimate_update(scenarios[method].compute.sheet.eager)
         ratios = jobs.loc[method, ["update", "buckets"]].cumsum() / estimated
         assert ratios.between(1 / 3, 3).all()
-
-
-@pytest.mark.parametrize("omitted", [(), ("fit",), ("fit", "software", "groups", "products", "factorisation")])
-def test_a_stored_section_keeps_fused_updates(omitted):
-    stored = ComputeSettings(device="cpu-core", fit=2).model_dump(exclude={*omitted})
-    assert ComputeSettings.model_validate(stored).eager_costs is None
-    assert normalize_software(stored)["fit"] == 3
-    assert normalize_software({"device": "cpu-core", "mfu": 0.4})["fit"] == 4
-
-
-def test_new_runs_beside_a_stored_one_get_its_estimate(tmp_path):
-    optimizer = {"name": "sgd", "lr": 0.1}
-    base = simdist.Scenario(steps=1, workload={"name": "teacher"}, optimizer=optimizer, compute={"device": "cpu-core"})
-    run = simdist.run(override(base, {"compute.fit": 3}), tmp_path, progress=False)
-    [corrected] = run.retime({"compute.fit": 4})
-    assert corrected.summary["simulated_seconds"] > run.summary["simulated_seconds"] + 4e-4
-    assert flatten_assumptions(run.record)["compute.fit"] == 3
-    assert keep_stored_speeds(base, tmp_path, print).compute.fit == 4
-    environment = json.loads((tmp_path / "environment.json").read_text())
-    environment["versions"]["simdist"] = "0.7.0"
-    (tmp_path / "environment.json").write_text(json.dumps(environment))
-    assert keep_stored_speeds(base, tmp_path, print).compute.fit == 3

@@ -1,10 +1,9 @@
-"""The choice of software and attention kernel, and the constants that stored runs keep."""
+"""The choice of software and attention kernel."""
 
 import pytest
 
 from simdist import ComputeSettings, Scenario
 from simdist.communication.descriptors import ComputeOp
-from simdist.compat.compute_settings import normalize_software
 from simdist.compute_types import PassOperators
 from simdist.scenario.precision_warnings import review_gpu_settings
 from simdist.timing.compute.operator_model import ATTENTION_KERNELS
@@ -12,37 +11,14 @@ from simdist.timing.compute.uncertainty import find_compute_range
 
 BLOCK = ComputeOp(4.1e12, operators=PassOperators(5.5e11, 2.8e11, 9.7e8, 3.9e8, 2.2e8, 8))
 ATTENTION = ComputeOp(0.0, format="bfloat16", operators=PassOperators(attention_executed=1e12))
-#: The seconds of ``BLOCK`` on an H100 in simdist 0.5.0, by ``fit`` and ``software``.
-RELEASED_SECONDS = {
-    (1, "eager"): 0.008527922605979205,
-    (1, "fused"): 0.008361953654075428,
-    (1, "megatron"): 0.007041411884309494,
-    (2, "eager"): 0.009747932349513145,
-    (2, "fused"): 0.008668678618169862,
-    (2, "megatron"): 0.007867554145148876,
-}
 
 
 def time_pass(op, **compute):
     return ComputeSettings(**compute).operator_model.estimate_seconds(op)
 
 
-@pytest.mark.parametrize(("fit", "software"), RELEASED_SECONDS)
-def test_earlier_fits_keep_their_times(fit, software):
-    assert time_pass(BLOCK, fit=fit, software=software) == RELEASED_SECONDS[fit, software]
-
-
-@pytest.mark.parametrize(("fit", "released_fit"), [(1, 1), (2, 2), (3, 2)])
-def test_default_has_the_times_of_the_former_default(fit, released_fit):
-    assert time_pass(BLOCK, fit=fit) == RELEASED_SECONDS[released_fit, "fused"]
-
-
-def test_sections_have_one_spelling_exactly_if_their_times_are_equal():
-    sections = [{"software": name, "fit": fit} for name in ("unknown", "eager", "fused") for fit in (1, 2, 3)]
-    for one in sections:
-        for other in sections:
-            is_equal = time_pass(BLOCK, **one) == time_pass(BLOCK, **other)
-            assert (normalize_software(one) == normalize_software(other)) == is_equal
+def test_default_software_has_its_recorded_time():
+    assert time_pass(BLOCK) == 0.008668678618169862
 
 
 @pytest.mark.parametrize("software", ["unknown", "eager", "fused", "megatron"])
@@ -72,7 +48,6 @@ def test_kernel_without_effect_is_named(compute, count):
     ("compute", "ends"),
     [
         ({}, (0.7, 1.3)),
-        ({"software": "fused", "fit": 2}, (0.7, 1.3)),
         ({"software": "fused"}, (0.8, 1.3)),
         ({"software": "eager"}, (0.8, 1.4)),
         ({"software": "megatron"}, (0.8, 1.1)),

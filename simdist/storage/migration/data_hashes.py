@@ -1,7 +1,7 @@
-"""Resumption of runs on fine-tuning records from before numerics revision 5.
+"""Recognition of unchanged data, to which an earlier release gave another hash than this one does.
 
-Their data hash covers the labels that a text search found in some records, so recognizing unchanged files takes that
-search. They keep equal weights for micro-batches: a checkpoint within a step cannot replay an added collective.
+Format 1 hashed the raw bytes of a corpus. Before numerics revision 5, the hash of fine-tuning records covered the
+labels that a text search found in some of them, so recognizing them takes that search.
 """
 
 from __future__ import annotations
@@ -14,45 +14,53 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.files.folder_format import read_json_or_empty
-from simdist.storage.numerics import infer_initial_revision
-
 if TYPE_CHECKING:
     from simdist.workloads.data.record_batches import RecordBatches
     from simdist.workloads.data.records import Conversation, Tokenized
 
-LABELS_NOTE = "warning: the records are unchanged, but this version corrects their labels (see `simdist check`)"
+_LABELS_NOTE = "warning: the records are unchanged, but this version corrects their labels (see `simdist check`)"
+_CORPUS_NOTE = (
+    "warning: the corpus files are unchanged, but this version orders or decodes them differently. The validation "
+    "split can contain text that the completed steps trained on"
+)
 _REVISION = 5
 
 
-def keeps_equal_weights(run: Path, scenario: Mapping[str, Any]) -> bool:
-    """Return whether ``run`` has checkpoints of steps on records that were not weighted by their labels."""
-    workload = scenario.get("workload", {})
-    if workload.get("name") != "transformers" or not any(run.glob("checkpoints/*/manifest.json")):
+def explain_old_hash(
+    written: float, workload: Mapping[str, Any], task: object, environment: Mapping[str, Any]
+) -> str | None:
+    """Return a note if a run's data is unchanged, although its release gave it another hash than ``task`` has.
+
+    Args:
+        written: the POSIX time at which the run's ``environment`` was written.
+    """
+    if _matches_old_records_hash(written, task, environment):
+        return _LABELS_NOTE
+    return _CORPUS_NOTE if _matches_old_corpus_hash(workload, environment.get("data_sha256")) else None
+
+
+def _matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> bool:
+    """Return whether a local text corpus matches ``sha256`` as the first release hashed it: raw bytes in path order."""
+    kind, _, location = str(workload.get("corpus")).partition(":")
+    root = Path(location).expanduser()
+    if kind != "file" or not root.exists():
         return False
-    if infer_initial_revision(read_json_or_empty(run / "environment.json")) >= _REVISION:
-        return False
-    from simdist.workloads.data.records import holds_records
-
-    # The summary also knows about records from a URL.
-    unequal = read_json_or_empty(run / "summary.json").get("unequal_batches")
-    return bool(unequal) or holds_records(workload["corpus"], workload["format"], workload["field"])
-
-
-def adopt_weighting(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``saved`` scenario with the weighting of ``wanted``, if that of ``run`` is pinned anyway."""
-    if not keeps_equal_weights(run, wanted):
-        return saved
-    others = {key: x for key, x in saved["workload"].items() if key != "average_tokens"}
-    return saved | {"workload": others | {key: x for key, x in wanted["workload"].items() if key == "average_tokens"}}
+    digest = hashlib.sha256(root.read_bytes() if root.is_file() else b"")
+    for path in sorted(root.rglob("*"), key=Path.as_posix):
+        if path.is_file() and not any(part.startswith(".") for part in path.relative_to(root).parts):
+            data = path.read_bytes()
+            with suppress(UnicodeDecodeError):
+                if "\0" not in data.decode():
+                    digest.update(data)
+    return digest.hexdigest() == sha256
 
 
-def matches_old_records_hash(written: float, task: object, environment: Mapping[str, Any]) -> bool:
+def _matches_old_records_hash(written: float, task: object, environment: Mapping[str, Any]) -> bool:
     """Return whether the records of ``task`` are those that a run hashed, at the POSIX time ``written``."""
     from simdist.workloads.data.record_batches import RecordBatches
 
     data = getattr(task, "batches", None)
-    if not isinstance(data, RecordBatches) or infer_initial_revision(environment) >= _REVISION:
+    if not isinstance(data, RecordBatches) or environment["numerics_revision"] >= _REVISION:
         return False
     with suppress(Exception):  # a template may raise anything about changed records
         # Templates wrote the local date, which runs did not store.

@@ -1,22 +1,28 @@
-"""In-memory migration of the worker states in checkpoint formats 1 to 3, which only synchronous runs wrote."""
+"""In-memory migration of the worker states in checkpoint formats 1 to 3, which only synchronous runs wrote.
+
+They store stacks without parameter names, so migrating one requires the grouping and order that wrote it.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from simdist import aggregation
-from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
 from simdist.errors import InputError
+from simdist.optimizers.param_groups import Assignment, _assignment
 from simdist.parallelism.replica import WorkerState
+from simdist.storage.migration.checkpoint_manifests import RESTACKED_FORMATS
+from simdist.workloads.workload import ParamSpec, Role
 
 if TYPE_CHECKING:
     from simdist.engines.checkpoint_state import StateSource
-    from simdist.optimizers.param_groups import Assignment
+    from simdist.optimizers.base import Rule
     from simdist.parallelism.job import Job
     from simdist.storage.checkpoints import Checkpoint
 
@@ -31,7 +37,7 @@ def upgrade_states(checkpoint: Checkpoint, engine: StateSource, job: Job) -> tup
     Raises:
         InputError: if the saved parameters do not fit the model.
     """
-    if checkpoint.format not in OLD_FORMATS:
+    if checkpoint.format not in RESTACKED_FORMATS:
         return [SerializedBlock(*block) for block in checkpoint.blocks], []
     migration = _StateMigration(checkpoint, job)
     parts = []
@@ -58,11 +64,9 @@ class _StateMigration:
     """
 
     def __init__(self, checkpoint: Checkpoint, job: Job) -> None:
-        from simdist.compat.checkpoint_layouts import list_saved_stacks  # only old checkpoints need the module adapter
-
         self._folder = checkpoint.folder
         self._job = job
-        self._saved = list_saved_stacks(checkpoint, job)
+        self._saved = _list_saved_stacks(checkpoint, job)
         self._source = {name: index for index, stack in enumerate(self._saved) for name in stack.parameters}
         self._layout = job.layout()
         self.reset: set[str] = set()
@@ -159,3 +163,51 @@ def _regroup_field(
     slices = [state[key].select(dim, old.parameters.index(name)) for name, (old, state) in pairs]
     slices += initial.unbind(dim)[len(slices) :]
     return torch.stack(slices, dim) if len({x.shape for x in slices}) == 1 else None
+
+
+def _list_saved_stacks(checkpoint: Checkpoint, job: Job) -> list[Assignment]:
+    """Return which parameters each stacked tensor of an old checkpoint holds, and the optimizer that updated them.
+
+    In those formats the optimizer depended only on a parameter's role (matrix, embedding, ...), never on its shape.
+    """
+    # Only these checkpoints need the module adapter, which is slow to import.
+    from simdist.workloads.module_adapter.module_task import ModuleTask
+
+    params = [param for unit in job.task.units for param in unit.params if param.moves]
+    if checkpoint.format == 1 and isinstance(job.task, ModuleTask):
+        params = _list_module_parameters(job.task.module, checkpoint.scenario["workload"])
+    groups: dict[tuple[Rule, tuple[int, ...], float, bool], list[str]] = {}
+    for param in params:
+        rule, hidden = job.rule.rule_for(param.role), param.role == "matrix"
+        if (decay := job.decay_of(param.name)) is None:
+            decay = rule.matrix_decay if hidden else 0.0
+        groups.setdefault((rule, tuple(param.shape), decay, hidden), []).append(param.name)
+    return [
+        _assignment(rule, tuple(names), shape, decay, job.mesh, job.task.skips)
+        for (rule, shape, decay, _), names in groups.items()
+    ]
+
+
+def _list_module_parameters(module: nn.Module, workload: dict[str, Any]) -> list[ParamSpec]:
+    """Return trainable parameters as checkpoint format 1 listed them: by FSDP unit, with roles from layer types."""
+    from simdist.workloads.module_adapter.layout import stored_shape, unit_names, unit_of
+
+    params = {name: x for name, x in module.named_parameters() if x.requires_grad}
+    roles = {name: _infer_role(module, name) for name in params}
+    if matrices := [name for name, role in roles.items() if role == "matrix"]:
+        roles[matrices[-1]] = "head"
+    for pattern, role in workload["roles"].items():
+        roles |= {name: role for name in params if fnmatchcase(name, pattern)}
+    units = unit_names(module, workload["units"])
+    names = sorted(params, key=lambda name: ["root", *units].index(unit_of(name, units)))
+    return [ParamSpec(name, stored_shape(tuple(params[name].shape)), roles[name]) for name in names]
+
+
+def _infer_role(module: nn.Module, name: str) -> Role:
+    path, _, attribute = name.rpartition(".")
+    if attribute != "weight":
+        return "vector"
+    owner = module.get_submodule(path)
+    if isinstance(owner, nn.Linear):
+        return "matrix"
+    return "embedding" if isinstance(owner, nn.Embedding | nn.EmbeddingBag) else "vector"

@@ -1,0 +1,181 @@
+"""The steps that bring stored settings to the current format, as plain data and without importing a user's code.
+
+The settings are those of a scenario, a launch, a retiming, a sweep or a study. A step keeps what determines training.
+It does not keep a former timing model, so new simulations of a stored run use the current one.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
+from simdist.settings.registry import format_call, parse_call
+from simdist.storage.migration.added_keys import add_missing_keys
+
+#: Keys of ``compute`` that every release has stored, and that a hand-written file does not list together.
+_STORED_COMPUTE_KEYS = frozenset({"device", "mfu", "mbu", "peak_flops", "speeds", "profile", "stragglers"})
+#: The value that formats 1 to 7 stored for ``compute.mfu`` if the user gave none.
+_UNSET_MFU = 0.4
+_VALIDATION_BATCH = 8
+#: Codecs that round each element alike, wherever it is in a message.
+_CASTS = (None, "fp64", "fp32", "bf16", "fp16")
+#: Format 2 trained only the decoder of the models with such a name, and later formats mark their runs.
+_ENCODER_DECODERS = re.compile("bart|blenderbot|marian|opus-mt|mvp|pegasus|prophetnet", re.IGNORECASE)
+_REMOVED_KEYS = {"compute": ("fit",), "network": ("ideal_owners", "host_bandwidth")}
+
+
+def _get_section(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+    """Return a section to edit in place. One that is absent or invalid is left for validation to report."""
+    section = settings.get(key)
+    return section if isinstance(section, dict) else {}
+
+
+def _keep_first_methods(settings: dict[str, Any]) -> None:
+    """Keep the validation data, corpus splits and compressed matrices of format 1."""
+    workload = _get_section(settings, "workload")
+    batches, batch = workload.get("validation_batches"), workload.get("batch")
+    if workload.get("name") in ("byte_gpt", "decoder", "digits", "module"):
+        # Until `repeat` was added, validation used the training batch size.
+        if "repeat" not in workload and isinstance(batches, int) and isinstance(batch, int):
+            workload["validation_batches"] = -(-batches * batch // _VALIDATION_BATCH)
+        if str(workload.get("corpus")).startswith("file:"):
+            workload.setdefault("parts", "joined")
+    optimizer = _get_section(settings, "optimizer")
+    if optimizer.get("name") == "normuon" and optimizer.get("kernel") == "svd":
+        optimizer["coefficients"] = "jordan"  # this kernel uses none, and accepts no others
+    for axis in ("replicas", "shards"):
+        method = _get_section(_get_section(settings, "compression"), axis)
+        if method.get("name") == "powersgd" and method.get("alternate") and "min_rate" in method:
+            method["min_rate"] *= 2
+
+
+def _keep_model_layout(settings: dict[str, Any]) -> None:
+    """Keep fused weights split into consecutive rows, and an encoder-decoder model without its encoder."""
+    workload = _get_section(settings, "workload")
+    for pattern, count in _get_section(workload, "split").items():
+        if isinstance(count, int):
+            workload["split"][pattern] = {"sizes": None, "count": count, "dim": 0, "interleaved": False}
+    if workload.get("name") == "transformers" and _ENCODER_DECODERS.search(Path(str(workload.get("model"))).name):
+        workload["config"] = {**_get_section(workload, "config"), "is_encoder_decoder": False}
+
+
+def _keep_equal_batch_weights(settings: dict[str, Any]) -> None:
+    """Keep the mean over micro-batches, which format 4 replaced by the mean over the labels of records."""
+    workload = _get_section(settings, "workload")
+    if workload.get("name") == "transformers" and ":" in str(workload.get("corpus")):
+        workload.setdefault("average_tokens", False)
+
+
+def _keep_encoded_padding(settings: dict[str, Any]) -> None:
+    """Keep sending the matrices that pad a stack, if they change how a codec rounds the others."""
+    wire = _get_section(settings, "wire")
+    is_encoded = any(wire.get(payload) not in _CASTS for payload in ("factors", "statistics"))
+    if is_encoded or _get_section(settings, "optimizer").get("factor_codec"):
+        _get_section(settings, "mesh").setdefault("send_padding", True)
+
+
+def _list_every_key(settings: dict[str, Any]) -> None:
+    """Replace the keys and values that format 8 no longer has, and add those that were left out."""
+    network = _get_section(settings, "network")
+    if network.get("host_bandwidth") is not None:
+        network["host_bandwidth_shared"] = network["host_bandwidth"]
+    if "bandwidth" in str(network.get("collectives")):
+        with suppress(InputError):  # validation reports it
+            name, arguments = parse_call("collectives", network["collectives"])
+            if name == "nccl" and arguments.pop("bandwidth", None):
+                network["collectives"] = format_call(name, arguments)
+    compute = _get_section(settings, "compute")
+    if compute.get("software") == "fused" and compute.get("fit", 1) in (1, 2):
+        compute["software"] = "unknown"  # in those fits, `fused` was the name of the default
+    if compute.get("software") is not None and compute.get("mfu", _UNSET_MFU) != _UNSET_MFU:
+        compute["uses_mfu"] = True
+    mesh = _get_section(settings, "mesh")
+    if mesh.get("send_padding") == "shards":
+        mesh["send_padding"] = mesh.get("replicas") == 1 or None
+    _drop_removed_keys(settings)
+    add_missing_keys(settings)
+
+
+def _drop_removed_keys(data: Any) -> None:
+    """Delete removed keys in place, also where they are dotted overrides, as in the methods of a sweep."""
+    if isinstance(data, list):
+        for item in data:
+            _drop_removed_keys(item)
+    elif isinstance(data, dict):
+        for section, keys in _REMOVED_KEYS.items():
+            for key in keys:
+                _get_section(data, section).pop(key, None)
+                data.pop(f"{section}.{key}", None)
+        _drop_removed_keys([*data.values()])
+
+
+#: Each step edits the settings of all formats before the given one, in place. Formats 6 and 7 only added keys.
+STEPS: tuple[tuple[int, Callable[[dict[str, Any]], None]], ...] = (
+    (2, _keep_first_methods),
+    (3, _keep_model_layout),
+    (4, _keep_equal_batch_weights),
+    (5, _keep_encoded_padding),
+    (8, _list_every_key),
+)
+
+
+def infer_settings_format(settings: Mapping[str, Any]) -> int:
+    """Return the format of a file of settings. It is the current one for a hand-written file.
+
+    Formats 1 to 7 did not store their version, so their keys tell them apart. Formats 5 to 7 count as 7.
+    """
+    if isinstance(version := settings.get(FORMAT_KEY), int):
+        return version
+    scenario = _get_section(settings, "base") or settings
+    compute = _get_section(scenario, "compute")
+    if not compute.keys() >= _STORED_COMPUTE_KEYS:
+        return FORMAT_VERSION
+    for key, version in (("fit", 7), ("uses_mfu", FORMAT_VERSION), ("software", 4)):
+        if key in compute:
+            return version
+    checkpoint = _get_section(scenario, "checkpoint")
+    if "keep" not in checkpoint or "save_model" in checkpoint:
+        return 3
+    return 2 if "attack" in scenario or "matrix_batches" in _get_section(scenario, "mesh") else 1
+
+
+def upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the contents of a file of settings in the current format, without its version."""
+    version = infer_settings_format(stored)
+    settings = {key: value for key, value in stored.items() if key != FORMAT_KEY}
+    if version >= FORMAT_VERSION:
+        return settings
+    settings = copy.deepcopy(settings)
+    scenario = _get_section(settings, "base") or settings
+    for introduced, step in STEPS:
+        if version < introduced:
+            step(scenario)
+    if scenario is not settings:
+        _upgrade_overrides(settings, version)
+    return settings
+
+
+def _upgrade_overrides(sweep: dict[str, Any], version: int) -> None:
+    """Upgrade what a sweep or study overrides. Its sections may be partial, so only the first format's get keys."""
+    _drop_removed_keys(sweep)
+    for key, values in _get_section(sweep, "over").items() if version == 1 else ():
+        for value in values if isinstance(values, list) else ():
+            section, _, inner = key.partition(".")
+            scenario = {section: {inner: value} if inner else value}
+            _keep_first_methods(scenario)
+            _list_every_key(scenario)
+
+
+def upgrade_former_sections(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the whole or partial sections that a run had before it was resumed on another mesh, in current keys."""
+    upgraded = copy.deepcopy(dict(sections))
+    _drop_removed_keys(upgraded)
+    mesh = {"mesh": _get_section(upgraded, "mesh")}
+    _list_every_key(mesh)
+    return upgraded
