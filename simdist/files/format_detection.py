@@ -1,29 +1,15 @@
-"""Detection of binary file formats and byte order marks from a file's first bytes."""
+"""Detection of binary file formats from a file's first bytes.
+
+Libraries such as ``filetype`` are unsuitable for corpora: they take a text that starts with ``BMW`` for a bitmap, and
+do not know NumPy or Parquet files.
+"""
 
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
 
 #: Number of leading bytes needed for detection. The farthest signature, tar's, is at offset 257.
 SIGNATURE_BYTES = 512
-
-
-class ByteOrderMark(NamedTuple):
-    """A byte order mark's encoding and length in bytes."""
-
-    encoding: str
-    length: int
-
-
-#: Longer marks come first, because the UTF-32-LE mark starts with the UTF-16-LE mark (Unicode 15, section 23.8).
-_BYTE_ORDER_MARKS = (
-    (b"\xef\xbb\xbf", "utf-8"),
-    (b"\xff\xfe\0\0", "utf-32-le"),
-    (b"\0\0\xfe\xff", "utf-32-be"),
-    (b"\xff\xfe", "utf-16-le"),
-    (b"\xfe\xff", "utf-16-be"),
-)
 
 #: File signatures that almost never start a text file. Callers compare some of the descriptions.
 _FORMATS = tuple(
@@ -72,14 +58,3 @@ def detect_binary_format(head: bytes) -> str | None:
     >>> detect_binary_format("naïve".encode("latin-1"))
     """
     return next((kind for pattern, kind in _FORMATS if pattern.match(head)), None)
-
-
-def detect_byte_order_mark(head: bytes) -> ByteOrderMark | None:
-    """Return the byte order mark at the start of ``head``, or None if there is none.
-
-    >>> detect_byte_order_mark(b"\\xef\\xbb\\xbfseconds")
-    ByteOrderMark(encoding='utf-8', length=3)
-    """
-    return next(
-        (ByteOrderMark(encoding, len(mark)) for mark, encoding in _BYTE_ORDER_MARKS if head.startswith(mark)), None
-    )

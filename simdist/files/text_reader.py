@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
 from simdist.errors import InputError
-from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 from simdist.files.size_limits import YAML_LIMIT, SizeLimit
 from simdist.machine.limits import check_memory
 from simdist.settings.units import format_size
@@ -47,22 +48,20 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT, *
         data = path.read_bytes()
     except OSError as error:
         raise InputError(f"{got} ({error.strerror}); expected a {kind}") from error
-    mark = detect_byte_order_mark(data)
-    problem = None
     if (format := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
-        problem = f"it is {format}"
-    elif mark is None and b"\0" in data:
-        problem = "it contains NUL bytes"
-    if problem is not None:
-        raise InputError(f"{got}: it is not a {kind} ({problem}); expected UTF-8 text")
-    encoding, start = ("utf-8", 0) if mark is None else mark
-    try:
-        text = data[start:].decode(encoding, errors)
-    except UnicodeDecodeError as error:
-        line = data[: start + error.start].decode(encoding, "ignore").count("\n") + 1
-        byte = data[start + error.start]
+        raise InputError(f"{got}: it is not a {kind} (it is {format}); expected UTF-8 text")
+    # This applies the Unicode byte order marks. Statistical detection would misread short files, and has no ``errors``.
+    encoding = json.detect_encoding(data)
+    if encoding not in ("utf-8-sig", "utf-16", "utf-32") and b"\0" in data:
         raise InputError(
-            f"{got}: it is not a {kind} (byte 0x{byte:02x} in line {line} is not valid {encoding.upper()}); expected "
-            "UTF-8 text: save the file as UTF-8"
+            f"{got}: it is not a {kind} (it contains NUL bytes); expected UTF-8 text, or UTF-16 with a byte order mark"
+        )
+    try:
+        text = data.decode(encoding, errors)
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(error.encoding).count("\n") + 1
+        raise InputError(
+            f"{got}: byte 0x{error.object[error.start]:02x} in line {line} is not valid {error.encoding.upper()}; "
+            f"expected a {kind}, saved as UTF-8 and not in a code page such as Windows-1252"
         ) from error
     return strip_code_fence(text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text)

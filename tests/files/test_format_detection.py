@@ -24,7 +24,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 
 TEXT = b"the quick brown fox jumps over the lazy dog. " * 40
 
@@ -83,6 +83,11 @@ def test_pickles_are_known_whatever_they_hold(value: object, protocol: int) -> N
     assert detect_binary_format(pickle.dumps(value, protocol)) == "a pickle"
 
 
+@pytest.mark.parametrize("text", [b"BMW sales", b"MZ was here", b"ID3 tags", b"GIFT ideas", b"PAR1 is a hole"])
+def test_words_that_resemble_signatures_are_text(text: bytes) -> None:
+    assert detect_binary_format(text) is None
+
+
 def test_databases_are_known(tmp_path: Path) -> None:
     with sqlite3.connect(tmp_path / "data") as connection:
         connection.execute("CREATE TABLE texts (line TEXT)")
@@ -103,12 +108,3 @@ def test_texts_in_old_encodings_are_none_of_these(encoding: str) -> None:
     lines = {"latin-1": "L'été où le café", "cp1252": "“naïve” – 5 €", "koi8-r": "Бородино", "euc_kr": "한국어"}
     text = lines.get(encoding, "日本語" if encoding == "shift_jis" else "中文")
     assert detect_binary_format(text.encode(encoding)) is None
-    assert detect_byte_order_mark(text.encode(encoding)) is None
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_byte_order_marks_are_those_of_unicode(encoding: str) -> None:
-    mark = "\ufeff".encode(encoding)
-    found = detect_byte_order_mark(mark + "seconds".encode(encoding))
-    assert found == (encoding, len(mark))
-    assert (mark + "ä€".encode(encoding))[len(mark) :].decode(encoding) == "ä€"

@@ -21,6 +21,12 @@ def read(path: Path) -> str:
     return read_text(path, "network.path", "YAML file")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_a_byte_order_mark_selects_the_encoding(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "file").write_bytes("\ufefft (µs)\r\n€\0\r".encode(encoding))
+    assert read(tmp_path / "file") == "t (µs)\n€\0\n"
+
+
 @pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff")), st.sampled_from(["\n", "\r\n", "\r"]))
 def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: str) -> None:
@@ -39,6 +45,9 @@ def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: 
         (gzip.compress(b"seconds,bandwidth\n"), "compressed by gzip"),
         ("hosts: [a, b]".encode("utf-16-le"), "NUL bytes"),
         ("# one\n# café\n".encode("latin-1"), "0xe9 in line 2"),
+        (b"\xef\xbb\xbf" + "\n\nt (µs)".encode("cp1252"), "0xb5 in line 3"),
+        (bytes(8) + b"step 1 loss 2.5\n", "NUL bytes"),
+        ("\ufeff\u010a\n".encode("utf-16-be") + b"\xdc\0", "0xdc in line 2 is not valid UTF-16-BE"),
         (b"\xff\xfe\0", "UTF-16-LE"),
     ],
 )

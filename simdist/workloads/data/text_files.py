@@ -10,6 +10,7 @@ from __future__ import annotations
 import bz2
 import codecs
 import gzip
+import json
 import lzma
 import zlib
 from collections.abc import Callable
@@ -19,7 +20,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format, detect_byte_order_mark
+from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 from simdist.machine.limits import check_memory
 from simdist.settings.units import format_size
 from simdist.workloads.data.token_files import has_shard_header
@@ -125,8 +126,7 @@ def _decode(data: bytes, format: str) -> str:
         NotTextError: If the data is in another encoding. The reason names that encoding if it is known.
     """
     encoding = codecs.lookup(format).name
-    mark = detect_byte_order_mark(data[:SIGNATURE_BYTES])
-    if encoding in MISSING_BOM_REASONS and (mark is None or not mark.encoding.startswith(encoding)):
+    if encoding in MISSING_BOM_REASONS and json.detect_encoding(data) != encoding:
         raise NotTextError(MISSING_BOM_REASONS[encoding])
     try:
         text = data.decode(encoding)
@@ -160,8 +160,8 @@ def _check_text(data: Bytes) -> Bytes:
         raise NotTextError("a token file")
     if (kind := detect_binary_format(head)) is not None:
         raise NotTextError(kind)
-    mark = detect_byte_order_mark(head)
-    if mark is not None and mark.encoding != "utf-8":
+    encoding = json.detect_encoding(head)
+    if encoding in ("utf-16", "utf-32"):
         raise NotTextError(UTF16_REASON)
     counts: npt.NDArray[Any] = np.zeros(256, np.int64)
     for start in range(0, len(data), _CHUNK):
@@ -170,4 +170,4 @@ def _check_text(data: Bytes) -> Bytes:
         raise NotTextError(NUL_BYTES_REASON)
     if counts[_CONTROLS].sum() > _MAX_CONTROL_FRACTION * len(data):
         raise NotTextError("with many control characters")
-    return data if mark is None else data[mark.length :]
+    return data[len(codecs.BOM_UTF8) :] if encoding == "utf-8-sig" else data
