@@ -5,13 +5,17 @@ module resolves null, booleans and numbers by the YAML 1.2 core schema and treat
 duplicate keys are rejected.
 
 Alias expansion and nesting depth are limited, so that a small file cannot exhaust memory or the stack.
+
+The C parsers of PyYAML and ruamel.yaml are faster, but reject flow mappings such as ``{axes:[0]}`` and read ``a:``
+before a no-break space as a string.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Hashable
-from typing import Any, NamedTuple
+from itertools import chain
+from typing import Any
 
 import yaml
 
@@ -37,109 +41,72 @@ _SCALARS = [
 ]
 
 
-class _UnsupportedYamlError(Exception):
-    """Raised for valid but unsupported YAML, such as a tag. It holds what was found, what was expected and the line."""
-
-    def __init__(self, got: str, expected: str, mark: Any) -> None:
-        super().__init__(got)
-        self.got = got
-        self.expected = expected
-        self.line = mark.line + 1
-
-
-class _Extent(NamedTuple):
-    """The size of a YAML node after alias expansion: its number of values (including itself) and its depth."""
-
-    values: int
-    levels: int
-
-
 class _Loader(yaml.SafeLoader):
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, where: str) -> None:
         super().__init__(text)
-        self._level = 0
+        self._where = where
+        self._depth = 0
         self._aliased = 0
-        #: Holds only fully composed nodes, so an alias to a node that is missing here is inside that node (recursive).
-        self._extents: dict[yaml.Node, _Extent] = {}
+
+    def _error(self, source: Any, got: str, expected: str) -> InputError:
+        return InputError(f"{self._where}, line {source.start_mark.line + 1}: got {got}; expected {expected}")
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]  # PyYAML has no types for it
         if getattr(event, "tag", None) is not None:
             tag = event.tag.replace("tag:yaml.org,2002:", "!!", 1)
-            raise _UnsupportedYamlError(
-                f"the YAML tag {tag!r}",
-                "plain data (strings, numbers, lists, sections): remove the tag",
-                event.start_mark,
+            raise self._error(
+                event, f"the YAML tag {tag!r}", "plain data (strings, numbers, lists, sections): remove the tag"
             )
-        self._level += 1
-        self._check_level(self._level, event)
+        self._depth += 1
+        self._check_limits(self._depth, event)
         node: Any = super().compose_node(parent, index)
         if isinstance(event, yaml.AliasEvent):
-            self._check_alias(node, event)
-        else:
-            is_mapping = isinstance(node, yaml.MappingNode)
-            items = [] if isinstance(node, yaml.ScalarNode) else node.value
-            extents = [self._extents[child] for item in items for child in (item if is_mapping else (item,))]
-            self._extents[node] = _Extent(
-                1 + sum(child.values for child in extents), 1 + max((child.levels for child in extents), default=0)
-            )
-        self._level -= 1
+            if node.end_mark is None:  # The aliased list or section is still open.
+                raise self._error(event, f"*{event.anchor}, which refers to itself", "an alias of an earlier value")
+            self._count_aliased(node, self._depth, event)
+        self._depth -= 1
         return node
 
-    def _check_alias(self, node: yaml.Node, event: Any) -> None:
-        extent = self._extents.get(node)
-        if extent is None:
-            raise _UnsupportedYamlError(
-                f"*{event.anchor}, which refers to itself", "an alias of an earlier value", event.start_mark
-            )
-        self._check_level(self._level + extent.levels - 1, event)
-        self._aliased += extent.values - 1
-        if self._aliased > MAX_ALIASED_VALUES:
-            raise _UnsupportedYamlError(
-                f"aliases that expand to more than {MAX_ALIASED_VALUES:,} values",
-                "fewer: write the values explicitly, or reduce the data",
-                event.start_mark,
-            )
+    def _count_aliased(self, node: yaml.Node, depth: int, event: Any) -> None:
+        """Charge the values inside an aliased node to the limits, as if they were written out at ``depth``."""
+        self._check_limits(depth, event)
+        if not isinstance(node, yaml.ScalarNode):
+            for child in chain.from_iterable(node.value) if isinstance(node, yaml.MappingNode) else node.value:
+                self._aliased += 1
+                self._count_aliased(child, depth + 1, event)
 
-    def _check_level(self, level: int, event: Any) -> None:
-        if level > MAX_NESTING_DEPTH:
-            raise _UnsupportedYamlError(
-                f"more than {MAX_NESTING_DEPTH} levels of nested lists and sections", "fewer", event.start_mark
-            )
+    def _check_limits(self, depth: int, event: Any) -> None:
+        if depth > MAX_NESTING_DEPTH:
+            raise self._error(event, f"more than {MAX_NESTING_DEPTH} levels of nested lists and sections", "fewer")
+        if self._aliased > MAX_ALIASED_VALUES:
+            got = f"aliases that expand to more than {MAX_ALIASED_VALUES:,} values"
+            raise self._error(event, got, "fewer: write the values explicitly, or reduce the data")
 
     def construct_mapping(self, node: Any, deep: bool = False) -> dict[Hashable, Any]:
-        seen = set()
-        for key, _ in node.value:
-            value = self.construct_object(key, deep=True)
-            # The base class reports unhashable keys.
-            if isinstance(value, Hashable) and value in seen:
-                raise yaml.constructor.ConstructorError(None, None, f"the key {value!r} is given twice", key.start_mark)
-            if isinstance(value, Hashable):
-                seen.add(value)
-        return super().construct_mapping(node, deep=deep)
+        mapping = super().construct_mapping(node, deep=deep)
+        if len(mapping) < len(node.value):
+            unseen = set(mapping)
+            for key, _ in node.value:
+                if (name := self.construct_object(key)) not in unseen:
+                    raise yaml.MarkedYAMLError(problem=f"the key {name!r} is given twice", problem_mark=key.start_mark)
+                unseen.remove(name)
+        return mapping
 
     def construct_yaml_int(self, node: Any) -> int:
-        text = self.construct_scalar(node)
-        if len(text) > MAX_INTEGER_DIGITS:
-            raise _UnsupportedYamlError(
-                f"a number of {len(text):,} digits",
-                f"at most {MAX_INTEGER_DIGITS}, or quotes to make it a string",
-                node.start_mark,
-            )
-        return int(text)
-
-    def construct_yaml_float(self, node: Any) -> float:
-        text = str(self.construct_scalar(node))
-        return float(text.lower().replace(".inf", "inf").replace(".nan", "nan"))
+        if len(node.value) > MAX_INTEGER_DIGITS:
+            expected = f"at most {MAX_INTEGER_DIGITS}, or quotes to make it a string"
+            raise self._error(node, f"a number of {len(node.value):,} digits", expected)
+        return int(node.value)
 
 
 class _SpaceTolerantLoader(_Loader):
     """A YAML loader that treats Unicode spaces, and tabs other than indentation, as ordinary spaces between tokens."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, where: str) -> None:
         indents = re.finditer(r"^ *(\t)[ \t]*[^\s#]", text, re.MULTILINE)
         self._indenting_tabs = {indent.start(1) for indent in indents}
-        super().__init__(text)
+        super().__init__(text, where)
 
     def peek(self, index: int = 0) -> str:
         position = self.pointer + index
@@ -167,7 +134,6 @@ for _tag, _pattern, _first in _SCALARS:
     _Dumper.add_implicit_resolver(_tag, _pattern, _first)
 _Dumper.add_representer(str, _Dumper.represent_text)
 _Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_yaml_int)
-_Loader.add_constructor("tag:yaml.org,2002:float", _Loader.construct_yaml_float)
 
 
 def parse_yaml(text: str, where: str) -> Any:
@@ -182,9 +148,7 @@ def parse_yaml(text: str, where: str) -> Any:
     text = text.removeprefix("\ufeff")  # byte order mark
     loader = _SpaceTolerantLoader if re.search(f"[\t{UNICODE_SPACES}]", text) else _Loader
     try:
-        return yaml.load(text, Loader=loader)
-    except _UnsupportedYamlError as error:
-        raise InputError(f"{where}, line {error.line}: got {error.got}; expected {error.expected}") from None
+        return loader(text, where).get_single_data()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         line = f", line {mark.line + 1}" if mark else ""
@@ -192,8 +156,11 @@ def parse_yaml(text: str, where: str) -> Any:
         if mark and text[mark.index : mark.index + 1] == "\t":
             problem = "the line is indented with a tab: use spaces"
         raise InputError(f"{where}{line}: got text that is not valid YAML ({problem}); expected 'key: value'") from None
-    except yaml.YAMLError as error:
-        raise InputError(f"{where}: got text that is not valid YAML ({error}); expected 'key: value'") from None
+    except yaml.reader.ReaderError as error:
+        number = text.count("\n", 0, error.position) + 1
+        raise InputError(
+            f"{where}, line {number}: got the control character U+{error.character:04X}; expected text without it"
+        ) from None
 
 
 def dump_yaml(data: Any) -> str:
