@@ -47,6 +47,8 @@ TRACE = "seconds,bandwidth (Mbit/s)\n0,20.5\n5,1250\n"
     ("text", "note"),
     [
         (TRACE.upper(), None),
+        ("SECONDS,BANDWIDTH_MBPS\n0,20.5\n5,1250\n", None),
+        ("S,KBPS\n0,20500\n5,1250000\n", None),
         (TRACE.replace(" (", "\xa0\uff08").replace("20.5", "\uff12\uff10\uff0e\uff15"), None),
         (TRACE.replace("1250", "1\u202f250"), None),
         (TRACE.replace("1250", "1'250"), None),
@@ -75,6 +77,7 @@ def test_percentages(save, text):
     [
         (TRACE.replace("\n0,", "\n,"), "line 2: seconds: .*empty"),
         (TRACE.replace("Mbit/s", "MBPS"), "'MBPS' .*bits or bytes"),
+        (TRACE.replace("Mbit/s", "MB/s").upper(), "'MB/S' .*bits or bytes"),
         (TRACE.replace("Mbit/s", "baud"), "unit 'baud'"),
         (TRACE.replace("1250", "10\u2076"), "line 3"),
         (TRACE.replace("20.5", "20,5"), "line 2: .*row of 3"),

@@ -163,6 +163,8 @@ def parse_heading(heading: str) -> TraceColumn | None:
     Decimal('1000000')
     """
     normalized = re.sub(r"[ _-]+", " ", normalize_characters(heading)).strip()
+    if normalized.isupper():  # Here the capital B of MBPS does not indicate bytes. MB/S usually does, and is rejected.
+        normalized = normalized.replace("BPS", "bps")
     # iperf's ``bits_per_second``
     normalized = re.sub(r" per sec(?:ond)?\b", "/s", normalized, flags=re.IGNORECASE)
     if normalized.lower() in _TIMES:
