@@ -22,7 +22,7 @@ def _check_folder_name(value: str) -> str:
 
 
 def _check_label(value: str) -> str:
-    if hidden := next((c for c in value if not c.isprintable()), None):
+    if hidden := next((c for c in value.replace("\u200d", "") if not c.isprintable()), None):  # U+200D joins emoji.
         raise ValueError(
             f"got {truncated_repr(value)} with the unprintable character U+{ord(hidden):04X}; expected a single-line "
             "name"

@@ -18,7 +18,7 @@ from simdist.network.builtin_topologies.from_file import FromFile
 from simdist.network.traces.columns import parse_heading
 from simdist.network.traces.config import BandwidthTrace
 from simdist.network.traces.reader import read_trace_file
-from simdist.scenario.loading import read_data
+from simdist.scenario.loading import load_scenario, read_data
 from simdist.settings.units import parse_rate, parse_size, parse_time
 from simdist.studies.loading import load_study
 from simdist.timing.compute import stragglers
@@ -147,6 +147,12 @@ def test_ambiguous_rates_are_rejected(text, cause):
 )
 def test_yaml_spaces(text):
     assert parse_yaml(text, "test") == {"a": {"b": [1, 2]}}
+
+
+def test_a_label_keeps_its_joined_emoji(save):
+    label = "Dion \U0001f469\u200d\U0001f4bb"
+    scenario = load_scenario(str(save("a.yaml", f"label: {label}\nworkload: digits\noptimizer: {{name: sgd, lr: 1}}")))
+    assert scenario.label == load_scenario(str(save("b.yaml", scenario.to_yaml()))).label == label
 
 
 def test_yaml_values_keep_their_spaces():
