@@ -61,7 +61,7 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT, *
     except UnicodeDecodeError as error:
         line = error.object[: error.start].decode(error.encoding).count("\n") + 1
         raise InputError(
-            f"{got}: byte 0x{error.object[error.start]:02x} in line {line} is not valid {error.encoding.upper()}; "
-            f"expected a {kind}, saved as UTF-8 and not in a code page such as Windows-1252"
+            f"{got}: it is not a {kind} (byte 0x{error.object[error.start]:02x} in line {line} is not valid "
+            f"{error.encoding.upper()}); expected UTF-8 text: save the file as UTF-8, not in a Windows code page"
         ) from error
     return strip_code_fence(text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text)
