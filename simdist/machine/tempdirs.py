@@ -7,18 +7,20 @@ removed.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import socket
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from simdist.machine.locks import acquire_lock, release_lock
 
 PREFIX = "simdist-"
 MARKER_FILE = ".simdist-owner"
+_OPEN_FLAGS = os.O_RDWR | os.O_NOFOLLOW
 
 
 @contextmanager
@@ -31,13 +33,14 @@ def locked_tempdir(within: Path | None = None) -> Iterator[Path]:
     lock = None
     while lock is None:  # another process may remove the folder as abandoned before it is locked
         folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=within))
-        lock = _lock(folder, os.O_CREAT)
+        with suppress(BlockingIOError, FileNotFoundError):
+            lock = acquire_lock(folder / MARKER_FILE, _OPEN_FLAGS | os.O_CREAT)
     try:
         yield folder
     finally:
         if (folder / MARKER_FILE).exists():
             _remove(folder)
-        os.close(lock)
+        release_lock(lock)
 
 
 @contextmanager
@@ -57,11 +60,12 @@ def shared_tempdir(name: str) -> Iterator[Path]:
         status = folder.lstat()
         if (status.st_uid, stat.S_ISDIR(status.st_mode), status.st_mode & 0o077) != (os.getuid(), True, 0):
             raise PermissionError(f"{folder} is not a private folder of this user")
-        lock = _lock(folder, os.O_CREAT, fcntl.LOCK_SH)
+        with suppress(BlockingIOError, FileNotFoundError):
+            lock = acquire_lock(folder / MARKER_FILE, _OPEN_FLAGS | os.O_CREAT, shared=True)
     try:
         yield folder
     finally:
-        os.close(lock)
+        release_lock(lock)
         remove_abandoned(root)  # also those of killed actors, on nodes where no command runs
 
 
@@ -78,10 +82,10 @@ def remove_abandoned(*within: Path) -> None:
     """
     for root in within or _default_roots():
         for file in root.glob(f"{PREFIX}*/{MARKER_FILE}"):
-            with suppress(OSError):  # already removed, or not readable
-                if file.stat().st_uid == os.getuid() and (lock := _lock(file.parent)) is not None:
+            with suppress(OSError), ExitStack() as held:  # in use, removed, unreadable, or impossible to lock
+                if file.stat().st_uid == os.getuid():
+                    held.callback(release_lock, acquire_lock(file, _OPEN_FLAGS, required=True))
                     _remove(file.parent)
-                    os.close(lock)
 
 
 def _default_roots() -> set[Path]:
@@ -98,22 +102,3 @@ def _remove(folder: Path) -> None:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() and not path.is_symlink() else path.unlink()
     if [path.name for path in folder.iterdir()] == [MARKER_FILE]:
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _lock(folder: Path, flags: int = 0, mode: int = fcntl.LOCK_EX) -> int | None:
-    """Lock a folder's marker file and return its descriptor, or None if it is already locked or missing."""
-    file = folder / MARKER_FILE
-    try:
-        descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW | flags, 0o600)
-    except FileNotFoundError:
-        return None
-    try:
-        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-        if os.path.samestat(os.fstat(descriptor), os.stat(file)):
-            return descriptor
-    except OSError as error:
-        # On a file system without locks, only the creator succeeds, so the folder never counts as abandoned.
-        if flags and not isinstance(error, (BlockingIOError, FileNotFoundError)):
-            return descriptor
-    os.close(descriptor)
-    return None

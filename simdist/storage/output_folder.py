@@ -7,18 +7,18 @@ Until they are all written, a hidden file flags the folder as incomplete, so it 
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 from simdist.errors import RESUME_ADVICE, InputError, RunError
 from simdist.files.folder_format import check_folder, read_json_or_empty
+from simdist.machine.locks import acquire_lock, is_open_at, release_lock
 from simdist.machine.ray_job import warn_if_temporary
 from simdist.storage.atomic import TEMP_SUFFIX, remove_path, write_text_atomically
 
@@ -79,7 +79,7 @@ class FolderClaim:
         Raises:
             RunError: if the folder was moved or deleted.
         """
-        if not self.path.is_dir() or not os.path.samestat(os.fstat(self.descriptor), self.path.stat()):
+        if not is_open_at(self.descriptor, self.path):
             raise RunError(
                 f"{self.path} was moved or deleted while in use, so nothing more is written there; expected it to "
                 "stay in place: to continue, repeat the command with the new location as --out"
@@ -228,37 +228,27 @@ def lock_folder(path: Path, patience: float = 0.0) -> Iterator[int]:
     Raises:
         InputError: if the folder is locked by another process, is missing, or has a newer format.
     """
-    descriptor = _acquire_lock(path, time.monotonic() + patience)
+    descriptor = _wait_for_lock(path, time.monotonic() + patience)
     try:
         check_folder(path)
         yield descriptor
     finally:
-        os.close(descriptor)
+        release_lock(descriptor)
 
 
-def _acquire_lock(path: Path, deadline: float) -> int:
+def _wait_for_lock(path: Path, deadline: float) -> int:
     while True:
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+            return acquire_lock(path, os.O_RDONLY | os.O_DIRECTORY)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                raise InputError(
+                    f"got the folder {str(path)!r}, which another process is using; expected one process at a time: "
+                    "wait for it, stop it, or choose another folder"
+                ) from None
+            time.sleep(_RETRY_SECONDS)
         except OSError as error:
             raise unwritable_error(path, error) from None
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(descriptor)
-            if time.monotonic() < deadline:
-                time.sleep(_RETRY_SECONDS)
-                continue
-            raise InputError(
-                f"got the folder {str(path)!r}, which another process is using; expected one process at a time: wait "
-                "for it, stop it, or choose another folder"
-            ) from None
-        except OSError:
-            return descriptor  # some network file systems have no locks: continue without one
-        with suppress(FileNotFoundError):
-            if os.path.samestat(os.fstat(descriptor), path.stat()):
-                return descriptor
-        os.close(descriptor)  # the previous lock holder deleted or replaced the folder; retry
 
 
 def _clear(path: Path) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,6 +61,14 @@ def test_what_a_killed_owner_left_goes_at_the_next_start_and_nothing_else(tmp_pa
         owner.kill()
     remove_abandoned(tmp_path)
     assert names(tmp_path) == {f"{PREFIX}results", "other"}
+
+
+def test_a_folder_that_cannot_be_locked_is_used_but_never_abandoned(tmp_path, monkeypatch):
+    monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError(errno.ENOLCK, "No locks available")))
+    with locked_tempdir(tmp_path) as folder:
+        remove_abandoned(tmp_path)
+        assert folder.exists()
+    assert not folder.exists()
 
 
 def test_a_shared_folder_lasts_until_its_last_user_exits(tmp_path, monkeypatch):

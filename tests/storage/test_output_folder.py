@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
+import multiprocessing
+import os
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +16,7 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
+from simdist.machine.locks import holds_lock
 from simdist.storage.output_folder import (
     claim_folder,
     create_unique_folder,
@@ -89,9 +94,60 @@ def test_a_folder_has_one_writer(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_fork_does_not_keep_the_lock(tmp_path: Path) -> None:
+    context = multiprocessing.get_context("fork")
+    started = context.Event()
+    child = context.Process(target=lambda: (started.set(), signal.pause()))
+    try:
+        with lock_folder(tmp_path):
+            child.start()
+            assert started.wait(60)
+            with pytest.raises(InputError, match="another process"), lock_folder(tmp_path):
+                pass
+        with lock_folder(tmp_path):
+            assert holds_lock(tmp_path)
+    finally:
+        child.kill()
+        child.join()
+
+
+def test_the_lock_is_a_flock_on_the_folder_as_in_every_release(tmp_path: Path) -> None:
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with pytest.raises(InputError, match="another process"), lock_folder(tmp_path):
+            pass
+    finally:
+        os.close(descriptor)
+
+
+def test_only_the_locking_thread_holds_a_lock(tmp_path: Path) -> None:
+    with lock_folder(tmp_path), ThreadPoolExecutor(1) as pool:
+        assert holds_lock(tmp_path)
+        assert not holds_lock(tmp_path.parent)
+        assert not pool.submit(holds_lock, tmp_path).result()
+    assert not holds_lock(tmp_path)
+
+
+def test_a_folder_that_was_replaced_before_the_lock_is_opened_again(tmp_path: Path, monkeypatch) -> None:
+    folder = tmp_path / "run"
+    folder.mkdir()
+
+    def replace_folder(*arguments: int) -> None:
+        monkeypatch.undo()
+        folder.rename(tmp_path / "moved")
+        folder.mkdir()
+
+    monkeypatch.setattr(fcntl, "flock", replace_folder)
+    with lock_folder(folder):
+        assert (holds_lock(folder), holds_lock(tmp_path / "moved")) == (True, False)
+
+
 _KILLED = """
 import os, sys
 from pathlib import Path
+from simdist.machine.locks import holds_lock
 from simdist.storage.output_folder import claim_folder
 folder, files = Path(sys.argv[1]), sys.argv[2:]
 with claim_folder(folder, "run") as claim, claim.initializing():
