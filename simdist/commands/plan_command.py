@@ -26,8 +26,8 @@ from simdist.commands.plan_summary import (
 )
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
-from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.machine.parallel_calls import ForkedCall
 from simdist.machine.terminal import print_notice
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
@@ -141,7 +141,7 @@ def plan_command(
         fit = None if others else fit_memory(only, simulators)
     else:
         # The search for a layout takes about as long, so the remedy is found on another core.
-        wait = start_forked(lambda: (only.bottleneck, find_remedy(only, simulators)))
+        wait = ForkedCall(lambda: (only.bottleneck, find_remedy(only, simulators)))
         fit = fit_memory(only, simulators)
         bottleneck, remedy = wait()
         only = replace_lazily(only, bottleneck=bottleneck)

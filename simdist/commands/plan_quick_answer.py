@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.machine.forked_call import start_forked
+from simdist.machine.parallel_calls import ForkedCall
 from simdist.machine.terminal import print_notice
 from simdist.planner.cache_entries import build_key, is_cache_enabled, parse_steps, read_entry, write_entry
 from simdist.planner.headline import ONE_SITE, compare_with_one_site, state_fastest
@@ -51,7 +51,7 @@ class QuickAnswer:
             gpus = [sites.sites, sites.gpus_per_site, [spec.gpus.model_dump(mode="json") for spec in sites.specs]]
             self._key = build_key(question, gpus, sorted(parse_link(sites.link)))
         if self._key is not None and (earlier := read_entry(self._key, dict)) is not None:
-            self._wait = cache(start_forked(partial(_print_ranking, earlier, sites.link)))
+            self._wait = cache(ForkedCall(partial(_print_ranking, earlier, sites.link)))
 
     def wait(self) -> bool:
         """Return whether there was an answer, once it is printed."""

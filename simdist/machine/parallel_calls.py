@@ -2,25 +2,38 @@
 
 A call must be repeatable, because it runs in this process if it fails elsewhere. It names the run folders that it
 ``reads``, of which a node gets copies. With None instead, it needs other files or code, and stays on this machine.
+
+Local calls run in forks, which inherit the imports, inputs and caches that a pool of workers would have to rebuild.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from itertools import takewhile
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
+from multiprocessing.util import Finalize
 from pathlib import Path
-from typing import Any, TypeVar
+from tempfile import TemporaryFile
+from typing import Any, Generic, TypeVar
 
-from simdist.machine.forked_call import BACKGROUND, map_on_two_cores, start_forked
-from simdist.machine.progress_bars import track
+from simdist.machine.parent_death import die_with_parent
+from simdist.machine.progress_bars import show_progress_bars, track
 
 S = TypeVar("S")
 T = TypeVar("T")
 Reads = Collection[Path] | None
 #: Starts a function that reads some folders on a cluster, and returns a function that waits for its result.
 RemoteStart = Callable[[Callable[[], Any], Collection[Path]], Callable[[], Any]]
+#: The niceness of a process whose result is needed later than its parent's.
+_BACKGROUND = 5
 
 _start_remote: ContextVar[RemoteStart | None] = ContextVar("start_remote", default=None)
 
@@ -49,7 +62,7 @@ def start_call(function: Callable[[], T], reads: Reads, *, forks: bool = True) -
     """
     if (start := _start_remote.get()) is not None and reads is not None:
         return start(function, reads)
-    return start_forked(function, BACKGROUND) if forks else function
+    return ForkedCall(function, _BACKGROUND) if forks else function
 
 
 def map_calls(
@@ -57,6 +70,124 @@ def map_calls(
 ) -> Iterator[T]:
     """Return ``function`` of each item, under a progress bar with the title ``description``."""
     if not has_cluster():
-        return iter(map_on_two_cores(function, items, description))
+        return iter(_map_on_two_cores(function, items, description))
     waits = [start_call(partial(function, item), reads(item), forks=False) for item in items]
     return (wait() for wait in track(waits, description))
+
+
+class ForkedCall(Generic[T]):
+    """A function that starts at once in a child process. Calling this object waits for its result.
+
+    The child is killed when this object is closed or garbage collected, and when this process ends.
+
+    Args:
+        function: must be repeatable and have a picklable result. It runs in this process instead, when the result is
+            requested, if the child fails or forking is unsafe. Errors are thus raised as in a direct call.
+        niceness: by how much the child lowers its scheduling priority.
+    """
+
+    def __init__(self, function: Callable[[], T], niceness: int = 0) -> None:
+        self._function = function
+        self._reader: Connection | None = None
+        if _can_fork():
+            context = multiprocessing.get_context("fork")
+            self._reader, writer = context.Pipe(duplex=False)
+            child = context.Process(target=_send_result, args=(function, writer, niceness), daemon=True)
+            with writer:
+                child.start()
+            # Unlike weakref.finalize, this does nothing in later forks, and runs before children are joined at exit.
+            self._stop = Finalize(self, _stop_child, (child, self._reader), exitpriority=0)
+
+    def __call__(self) -> T:
+        if self._reader is not None:
+            with closing(self), suppress(EOFError, OSError):  # the child ended before or while it sent the result
+                result: T = self._reader.recv()
+                return result
+        return self._function()
+
+    def close(self) -> None:
+        """Kill the child, and wait until it has ended."""
+        if self._reader is not None:
+            self._reader = None
+            self._stop()
+
+
+def _can_fork() -> bool:
+    """Return whether forking is safe: no other thread may hold a lock, and a daemon may have no children."""
+    return sys.platform == "linux" and threading.active_count() == 1 and not multiprocessing.current_process().daemon
+
+
+def _send_result(function: Callable[[], object], writer: Connection, niceness: int) -> None:
+    with suppress(Exception, KeyboardInterrupt):  # the parent repeats the call and reports the error
+        die_with_parent()
+        os.nice(niceness)
+        if torch := sys.modules.get("torch"):
+            torch.set_num_threads(1)  # OpenMP would wait forever for the parent's threads, which a fork does not copy
+        with show_progress_bars(False):
+            result = function()
+        sys.stdout.flush()  # the parent kills this process once it has the result
+        writer.send(result)
+
+
+def _stop_child(child: BaseProcess, reader: Connection) -> None:
+    child.kill()
+    child.join()
+    reader.close()
+
+
+def _map_on_two_cores(function: Callable[[S], T], items: Sequence[S], description: str) -> list[T]:
+    """Return ``function`` of each item. This process starts at the first, and a fork at the last."""
+    if len(items) < 2:
+        return [*map(function, track(items, description))]
+    # A fork shares the file's position, so that each item is taken once.
+    with TemporaryFile(buffering=0) as tickets:
+        tickets.truncate(len(items))
+
+        def compute(indices: Iterable[int]) -> dict[int, T]:
+            return {index: function(items[index]) for index in takewhile(lambda _: tickets.read(1), indices)}
+
+        indices = range(len(items))
+        with closing(ForkedCall(partial(compute, indices[:0:-1]))) as wait:
+            results = compute(track(indices, description)) | wait()
+    # A child that fails leaves its items undone.
+    return [results[index] if index in results else function(items[index]) for index in indices]
+
+
+class ForkedBatches(Generic[T]):
+    """Functions that run in batches, each in one process so that its functions share their caches."""
+
+    def __init__(self) -> None:
+        self._queued: list[Callable[[], T]] = []
+        self._waits: list[tuple[int, Callable[[], list[T]]]] = []
+        self._results: dict[int, T] = {}
+        self._count = 0
+
+    def add(self, function: Callable[[], T]) -> Callable[[], T]:
+        """Queue a function that suits :class:`ForkedCall`, and return a function that waits for its result."""
+        self._queued.append(function)
+        self._count += 1
+        return partial(self._get, self._count - 1)
+
+    def start(self) -> None:
+        """Start the queued functions in a process of lower priority than this one."""
+        batch = self._queued
+        self._queued = []
+        if batch:
+            self._waits.append((self._count - len(batch), ForkedCall(partial(_call_all, batch), _BACKGROUND)))
+
+    def finish(self) -> None:
+        """Run the queued functions in this process, and wait for the others."""
+        while self._queued:
+            self._results[self._count - len(self._queued)] = self._queued[0]()
+            del self._queued[0]
+        while self._waits:
+            first, wait = self._waits.pop()
+            self._results.update(enumerate(wait(), first))
+
+    def _get(self, index: int) -> T:
+        self.finish()
+        return self._results[index]
+
+
+def _call_all(functions: list[Callable[[], T]]) -> list[T]:
+    return [function() for function in functions]

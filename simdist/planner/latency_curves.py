@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from simdist.machine.forked_call import ForkedBatches
+from simdist.machine.parallel_calls import ForkedBatches
 from simdist.network.bottleneck_links import scale_rates
 from simdist.planner.core import SimulatorCache
 from simdist.planner.ranking import RankedMethod

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from simdist.machine.forked_call import start_forked
+from simdist.machine.parallel_calls import ForkedCall
 from simdist.planner.candidates import BASELINE
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.memory import SAFETY_MARGIN
@@ -98,7 +98,7 @@ class LayoutSearch:
     def start_shared(self, scenario: Scenario) -> None:
         """Start the search that :meth:`plan_shared` will need for a scenario on another core."""
         replica = _select_replica(scenario)
-        self._started[repr(replica)] = start_forked(lambda: _score_layouts(self._rank_once(replica)))
+        self._started[repr(replica)] = ForkedCall(lambda: _score_layouts(self._rank_once(replica)))
 
     def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""

@@ -12,8 +12,8 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.machine.forked_call import ForkedBatches
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.machine.parallel_calls import ForkedBatches
 from simdist.network.flow_solver import load_kernel_ahead
 from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.candidates import (

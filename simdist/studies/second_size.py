@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError, SimdistError
-from simdist.machine.forked_call import start_forked
+from simdist.machine.parallel_calls import ForkedCall
 from simdist.reports.compare.comparison import Comparison, compare
 from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.scenario.real_size_settings import RealSizeSettings
@@ -48,7 +48,7 @@ def start_second_size(
     request = read_optional_yaml(paths[0] / "sweep.yaml").get("at_size") if len(paths) == 1 else None
     if request is None:
         return lambda comparison: comparison
-    wait = start_forked(partial(_plan, request, partial(compare, paths, target, by), trusted))
+    wait = ForkedCall(partial(_plan, request, partial(compare, paths, target, by), trusted))
 
     def add(comparison: Comparison) -> Comparison:
         if isinstance(planned := wait(), RealSizeComparison):

@@ -46,7 +46,7 @@ def recordings(tmp_path, monkeypatch):
     """Cache a ranking on the first link, and return the files of its recordings."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv("SIMDIST_PLAN_CACHE")
-    monkeypatch.setattr(plan_quick_answer, "start_forked", lambda function: function)
+    monkeypatch.setattr(plan_quick_answer, "ForkedCall", lambda function: function)
     with caching_recordings():
         rows = plan_rows(FIRST)
         ask(FIRST).store(rows)

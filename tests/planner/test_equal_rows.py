@@ -11,7 +11,7 @@ import pytest
 from simdist.commands import plan_compare
 from simdist.commands.plan_conditions import describe_conditions, describe_reversals
 from simdist.commands.plan_summary import format_options
-from simdist.machine import forked_call
+from simdist.machine import parallel_calls
 from simdist.optimizers import Muon
 from simdist.planner import candidates, ranking
 from simdist.planner.core import plan
@@ -30,7 +30,7 @@ CONNECTIONS = "network.parallel_connections"
 @pytest.fixture
 def select(monkeypatch):
     """Return a function that limits the candidates to AdamW, its large batch and the given ones."""
-    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(parallel_calls, "_can_fork", lambda: False)
     monkeypatch.setattr(ranking, "_find_target_setting", lambda *_: None)
     monkeypatch.setattr(candidates, "MAX_ACCUMULATE", 8)
 

@@ -119,7 +119,7 @@ def test_a_search_that_was_started_ahead_gives_the_same_layout_and_is_not_repeat
     def finish_at_once(function):
         return partial(pickle.loads, pickle.dumps(function()))
 
-    monkeypatch.setattr(layout_search, "start_forked", finish_at_once)
+    monkeypatch.setattr(layout_search, "ForkedCall", finish_at_once)
     scenario = build_scenario({"workload.context": 128, "accumulate": 2}, sites=2)
     searches = LayoutSearch(scenario, ["mesh.tensor"], CACHE)
     _, expected = searches.plan_shared(scenario)

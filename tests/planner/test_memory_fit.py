@@ -6,7 +6,7 @@ import pytest
 
 from simdist.commands import plan_compare
 from simdist.commands.plan_summary import format_options, summarize_plan
-from simdist.machine import forked_call
+from simdist.machine import parallel_calls
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES, LABELS
 from simdist.planner.core import SimulatorCache, plan
@@ -71,7 +71,7 @@ def test_a_remedy_does_not_exceed_the_memory():
 def test_a_ranking_recommends_only_what_fits(fits, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
     monkeypatch.setattr(ranking, "CURVE_FACTORS", (1.0,))
-    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(parallel_calls, "_can_fork", lambda: False)
     monkeypatch.setattr(plan_compare, "_save_ranking", lambda *_: tmp_path)
     memory = limit_memory(LONG | {"activation_checkpointing": "full"}) if fits else {"compute.memory": "100MB"}
     points = {"model": estimate(LONG | memory).scenario}

@@ -6,7 +6,7 @@ import pytest
 
 import simdist
 from simdist.commands.plan_compare import compare_command
-from simdist.machine import forked_call
+from simdist.machine import parallel_calls
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES, list_candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
@@ -21,7 +21,7 @@ SITES = {"network": {"topology": "sites", "site_size": 2}}
 def only_adamw(monkeypatch):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
     monkeypatch.setattr(ranking, "CURVE_FACTORS", (0.1, 1.0))
-    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(parallel_calls, "_can_fork", lambda: False)
     monkeypatch.setattr(ranking, "_find_target_setting", lambda *_: None)
 
 

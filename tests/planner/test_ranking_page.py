@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from simdist.commands import plan_compare
-from simdist.machine import forked_call
+from simdist.machine import parallel_calls
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES
 from simdist.planner.core import plan
@@ -64,7 +64,7 @@ def test_the_headline_precedes_every_curve_and_bottleneck(compare, monkeypatch, 
     def stop(*_):
         raise AnalysisStartedError
 
-    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(parallel_calls, "_can_fork", lambda: False)
     monkeypatch.setattr(ranking, "_analyze", stop)
     with pytest.raises(AnalysisStartedError):
         compare()
@@ -78,7 +78,7 @@ def test_each_sites_latency_is_scaled():
 
 
 def test_batches_return_each_result_to_its_caller():
-    batches = forked_call.ForkedBatches()
+    batches = parallel_calls.ForkedBatches()
     waits = []
     for number in range(7):
         waits.append(batches.add(lambda number=number: number**2))
