@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import RunError
+from simdist.machine.parent_death import die_with_parent
 
 if TYPE_CHECKING:
     from simdist.testing.gpu_checks import Finding
@@ -44,18 +45,19 @@ def report_checks(checks: Mapping[str, Callable[[], Finding]], installation: Map
 def _run_in_new_process(check: Callable[[], Finding]) -> dict[str, Any]:
     """Return the result of a check. A CUDA error makes its process unusable, and some end it."""
     context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe(duplex=False)
-    process = context.Process(target=_send_result, args=(check, theirs))
+    ours, theirs = context.Pipe()
+    process = context.Process(target=_send_result, args=(theirs,))
     with theirs:
         process.start()
     with ours:
         try:
+            ours.send(check)  # as an argument, it would import torch before the process is tied to this one
             if not ours.poll(CHECK_SECONDS):
                 return {"passed": False, "text": f"no result after {CHECK_SECONDS} s"}
             result: dict[str, Any] = ours.recv()
             process.join(CHECK_SECONDS)
             return result
-        except EOFError:
+        except (EOFError, ConnectionError):
             process.join()
             return {"passed": False, "text": f"the process ended with status {process.exitcode}"}
         finally:
@@ -63,8 +65,10 @@ def _run_in_new_process(check: Callable[[], Finding]) -> dict[str, Any]:
             process.join()
 
 
-def _send_result(check: Callable[[], Finding], connection: Connection) -> None:
+def _send_result(connection: Connection) -> None:
+    die_with_parent()
     try:
+        check = connection.recv()
         connection.send({"passed": True, **check()._asdict()})
     except Exception as error:  # every failure belongs in the report
         text = f"{type(error).__name__}: {error}".partition("\n")[0]

@@ -10,7 +10,6 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -191,27 +190,14 @@ def _check_request(request: JoinRequest, workers: int, joined: dict[int, LocalRa
     return None
 
 
-def _start_watchdog() -> subprocess.Popen[bytes]:
-    """Start a process that kills this process group once the parent closes our standard input, as it does by dying.
-
-    The host cannot do this itself: it may be blocked, and Ray kills the direct children of an actor that exits.
-    """
-    watchdog = subprocess.Popen(["/bin/sh", "-c", "trap '' INT; read line; kill -s KILL 0"], stdout=subprocess.DEVNULL)
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
-    return watchdog
-
-
 def main() -> None:
     """Serve the driver on the file descriptor in ``sys.argv``, and then kill whatever the script has left running."""
     host = os.getpid()
     try:
         signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the script would inherit the signals that Ray blocks
-        _watchdog = _start_watchdog()
         serve(Connection(int(sys.argv[1])))
     except BaseException as error:
         if os.getpid() != host:  # a rank, on its way to the interpreter's own exit
-            _watchdog.returncode = 0
             raise
         if not isinstance(error, EOFError | ConnectionError):
             sys.excepthook(*sys.exc_info())

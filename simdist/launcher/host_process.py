@@ -16,11 +16,17 @@ from pathlib import Path
 from simdist.launcher.protocol import EXIT_SECONDS, HostMessage, Outcome, ScriptSpec
 
 #: Runs the same copy of simdist as the driver. Neither its folder nor the working directory is put on the import path.
+#: Before any slow import, a watchdog takes over standard input, and kills the process group once the driver closes it,
+#: as it does by dying. The host cannot do this: it may be blocked, and Ray kills only the direct children of an actor.
 _START = """
 import sys
 sys.path[:1] = filter(None, sys.path[:1])
-import signal
+import os, signal, subprocess
 signal.signal(signal.SIGINT, signal.SIG_DFL)
+watchdog = subprocess.Popen(["/bin/sh", "-c", "trap '' INT; read line; kill -s KILL 0"], stdout=subprocess.DEVNULL)
+watchdog.returncode = 0  # nobody waits for it
+with open(os.devnull, "rb") as nothing:
+    os.dup2(nothing.fileno(), 0)
 from importlib.util import module_from_spec, spec_from_file_location
 spec = spec_from_file_location("simdist", sys.argv[2])
 spec.loader.exec_module(sys.modules.setdefault("simdist", module_from_spec(spec)))

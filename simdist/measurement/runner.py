@@ -20,6 +20,7 @@ from simdist.engines.lockstep import StepOutcome
 from simdist.errors import InputError, RunError
 from simdist.machine.cpu_load import count_other_runnable_threads
 from simdist.machine.limits import check_memory, count_cores
+from simdist.machine.parent_death import die_with_parent
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.machine.terminal import print_notice
 from simdist.measurement.host_time import CpuUse, WarmCost, estimate_host_seconds
@@ -165,7 +166,7 @@ def _start_ranks(count: int, load: MethodLoader, windows: Mapping[str, Window], 
     if (others := count_other_runnable_threads()) and others + count > count_cores():
         print_notice("warning: other processes are using the cores, so the measured steps will be too long")
     # The ranks share one import of torch.
-    multiprocessing.set_forkserver_preload([__name__, "torch._dynamo"])
+    multiprocessing.set_forkserver_preload(["simdist.measurement.server_setup", __name__, "torch._dynamo"])
     with locked_tempdir() as scratch:
         place = Placement(0, count, count, (scratch / "store").as_uri())
         ranks = start_processes(_run_local_rank, (place, load, windows, out), count, False, start_method="forkserver")
@@ -179,6 +180,7 @@ def _start_ranks(count: int, load: MethodLoader, windows: Mapping[str, Window], 
 
 
 def _run_local_rank(rank: int, place: Placement, load: MethodLoader, windows: Mapping[str, Window], out: Path) -> None:
+    die_with_parent()
     os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
     os.dup2(2, 1)  # what a model prints must not end up in --json
     run_rank(place._replace(rank=rank), load(), windows, out)

@@ -32,7 +32,8 @@ from simdist.ray.fork_server import fork_server
 from simdist.ray.internals import find_private, patch_private
 from simdist.ray.isolation import disable_api_server, ensure_auth_token, warn_not_isolated
 from simdist.ray.monitoring import skip_monitoring
-from simdist.ray.signal_shield import IS_SHIELDED, kill_session_members, shield_new_processes
+from simdist.ray.signal_shield import IS_SHIELDED, shield_new_processes
+from simdist.ray.watchdog import kill_sessions, run_watchdog
 
 #: Bytes that Ray's longest socket path adds to the temporary directory, and the maximum length of a socket path.
 _SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
@@ -125,7 +126,7 @@ def preload_workers_with(variables: dict[str, str]) -> Iterator[dict[str, str]]:
         try:
             yield variables | {SERVER_VARIABLE: server.arguments[-1]}
         finally:
-            kill_session_members({server.pid})
+            kill_sessions({server.pid}, spare_leaders=True)
 
 
 def start_embedded(cpus: int, **quiet: Any) -> None:
@@ -147,6 +148,8 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     started: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
         folder = stack.enter_context(_socket_tempdir())
+        with shield_new_processes():
+            watch = stack.enter_context(run_watchdog()) if IS_SHIELDED else lambda leader: None
         stack.callback(_kill_all, started, running.server)
         with (
             preserve_sigterm_handler(),
@@ -154,7 +157,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
             disable_api_server(),
             skip_monitoring(),
             ignore_uv(),
-            _manage_processes(started, running.server.arguments if running.server else []),
+            _manage_processes(started, running.server.arguments if running.server else [], watch),
         ):
             # Without "local", Ray would attach to any cluster that is running on this machine.
             ray.init(
@@ -266,8 +269,10 @@ def bind_to_loopback() -> Iterator[None]:
 
 
 @contextmanager
-def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[str]) -> Iterator[None]:
-    """Record the processes that Ray starts, give each its own session, and launch workers by forking.
+def _manage_processes(
+    started: list[subprocess.Popen[bytes]], forked: Sequence[str], watch: Callable[[int], object]
+) -> Iterator[None]:
+    """Record the processes that Ray starts, give each its own session to ``watch``, and launch workers by forking.
 
     Without separate sessions, closing the terminal or signaling the process group would kill Ray while this process is
     still saving. Sessions are used only on Linux; elsewhere Ray relies on the process group to clean up after this
@@ -279,6 +284,7 @@ def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[s
             command = [_insert_fork_client(argument, forked) for argument in command]
             with shield_new_processes():
                 started.append(original(command, *args, **{**settings, "start_new_session": IS_SHIELDED}))
+            watch(started[-1].pid)
             return started[-1]
 
         return start
@@ -304,7 +310,7 @@ def _kill_all(processes: list[subprocess.Popen[bytes]], server: _Server | None) 
         leaders = {process.pid for process in processes if process.returncode is None}
         for process in processes:
             process.send_signal(signal.SIGSTOP)  # or it could start further workers
-        kill_session_members(leaders | {server.pid} if server else leaders)
+        kill_sessions(leaders | {server.pid} if server else leaders, spare_leaders=True)
     for process in reversed(processes):
         if not IS_SHIELDED:
             process.terminate()

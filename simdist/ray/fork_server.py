@@ -19,12 +19,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.ray.fork_client import OOM_SCORE_ADJ
 from simdist.ray.signal_shield import shield_new_processes
+from simdist.ray.watchdog import run_watchdog
 
 CLIENT = Path(__file__).with_name("fork_client.py")
 
@@ -82,8 +83,11 @@ def fork_server(folder: Path, variables: Mapping[str, str] = {}) -> Iterator[For
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
-    with server:
+    with server, ExitStack() as stack:
         try:
+            with shield_new_processes():
+                watch = stack.enter_context(run_watchdog())
+            watch(server.pid)
             yield ForkServer(["-I", "-S", str(CLIENT), address], server.pid)
         finally:
             server.kill()

@@ -10,9 +10,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from simdist.machine.signals import discard_signal
 
@@ -53,11 +52,3 @@ def _restore_defaults() -> None:
 
 
 os.register_at_fork(after_in_child=_restore_defaults)
-
-
-def kill_session_members(leaders: Collection[int]) -> None:
-    """Kill the processes in the sessions of ``leaders``, other than these leaders themselves."""
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has exited
-            if int(entry.name) not in leaders and os.getsid(int(entry.name)) in leaders:
-                os.kill(int(entry.name), signal.SIGKILL)

@@ -16,7 +16,7 @@ PATCHES = {
     "ray._private.utils:set_sigterm_handler": (embedded.preserve_sigterm_handler, False),
     "ray._private.ray_constants:RAY_DISABLE_FAILURE_SIGNAL_HANDLER": (embedded.preserve_sigterm_handler, False),
     "ray._private.ray_constants:ENABLE_RAY_CLUSTER": (embedded.bind_to_loopback, True),
-    "ray._private.services:ConsolePopen": (lambda: embedded._manage_processes([], []), False),
+    "ray._private.services:ConsolePopen": (lambda: embedded._manage_processes([], [], print), False),
     "ray._private.node:Node.start_monitor": (monitoring.skip_monitoring, False),
     "ray._private.node:Node.start_log_monitor": (monitoring.skip_monitoring, False),
     "ray._private.services:start_ray_process": (monitoring.skip_monitoring, False),
