@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from simdist.api.training import normalize_grid
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.reports.figures.print_width import parse_figure_width
-from simdist.reports.page.html_report import choose_report_folder
+from simdist.reports.page.report_folder import choose_report_folder, lock_report_folder
 from simdist.reports.simulation.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster, parse_cluster
@@ -104,13 +105,15 @@ def report(
         return write_real_size_report(planned, folder, inches)
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
     networks = normalize_grid(retime or {}, "retime")
-    if placement or networks:
-        out = choose_report_folder(folders, None if out is None else Path(out))
-        folders = prepare_report_runs(folders, out, placement, settings or {}, networks, print_notice)
     request: dict[str, Any] = {"retime": networks}
-    if isinstance(runs, Run | Study) and not (placement or networks):
-        request = describe_request([runs] if isinstance(runs, Run) else runs)
-    return report_folders(folders, out, settings or {}, inches, target=target, by=by, **request)
+    with ExitStack() as stack:
+        if placement or networks:
+            out = choose_report_folder(folders, None if out is None else Path(out))
+            stack.enter_context(lock_report_folder(out))  # another report would replace the copies of the runs
+            folders = prepare_report_runs(folders, out, placement, settings or {}, networks, print_notice)
+        elif isinstance(runs, Run | Study):
+            request = describe_request([runs] if isinstance(runs, Run) else runs)
+        return report_folders(folders, out, settings or {}, inches, target=target, by=by, **request)
 
 
 def _run_folders(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.reports.page.html_report import choose_report_folder, write_report
+from simdist.reports.page.html_report import write_report
+from simdist.reports.page.report_folder import choose_report_folder
 from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
 from simdist.studies.comparison import build_comparison, note_partial_settings
 

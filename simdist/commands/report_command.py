@@ -26,11 +26,11 @@ from simdist.reports.page.headline import format_headline_table, state_conclusio
 from simdist.reports.page.html_report import (
     build_exported_tables,
     build_report_data,
-    choose_report_folder,
     shorten_table,
     write_figures,
     write_report,
 )
+from simdist.reports.page.report_folder import choose_report_folder
 from simdist.reports.page.scaling_conclusion import state_scaling_conclusions
 from simdist.reports.summary_tables.base import Table
 from simdist.reports.summary_tables.bottlenecks import describe_bottlenecks
@@ -113,9 +113,7 @@ def report_command(
     utilization = tabulate()
     all_tables = build_exported_tables(comparison, utilization)
     selected = None if chosen is None else select_tables(all_tables, chosen)
-    page = write_report(comparison, folder, utilization, inches)
-    if csv is not None:
-        write_csv(all_tables, csv)
+    page = write_report(comparison, folder, utilization, inches, export_csv(all_tables, csv))
     is_brief = not (verbose or latex or chosen) and _is_only_scaling(comparison)
     if latex:
         default = build_ladder_table(comparison).latex() if comparison.rungs else paper_table(comparison)
@@ -189,14 +187,15 @@ def select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
     return [known[name] for name in selected]
 
 
-def write_csv(found: Sequence[Table], folder: Path) -> None:
-    """Write a file per table. Raise InputError if that fails."""
+def export_csv(found: Sequence[Table], folder: Path | None) -> dict[Path, bytes]:
+    """Return the contents of a file per table in the folder of ``--csv``. Raise InputError if it cannot be created."""
+    if folder is None:
+        return {}
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for table in found:
-            (folder / f"{table.name}.csv").write_text(table.csv(), encoding="utf-8")
     except OSError as error:
         raise InputError(f"--csv: cannot write to {folder}: {error}; expected a folder") from error
+    return {folder / f"{table.name}.csv": table.csv().encode() for table in found}
 
 
 def _print_summary(comparison: Comparison, verbose: bool) -> None:

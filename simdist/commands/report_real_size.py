@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.plan_command import calibrate_command, resolve_plan_scenarios
-from simdist.commands.report_command import print_notes, select_tables, show_tables, split_keys, write_csv
+from simdist.commands.report_command import export_csv, print_notes, select_tables, show_tables, split_keys
 from simdist.machine.terminal import wrap
 from simdist.planner.cache_entries import caching_recordings
 from simdist.reports.compare.comparison import compare
@@ -58,10 +58,8 @@ def real_size_command(
         folder = choose_real_size_folder(paths, out, cluster.name)
         comparison = compare_at_size(study, cluster, parse_set(changes), tokens, trusted)
     tables = select_tables(list_real_size_tables(comparison), chosen or "all")
-    page = write_real_size_report(comparison, folder, inches)
+    page = write_real_size_report(comparison, folder, inches, export_csv(tables, csv))
     figure = shown(folder / "figures" / f"{FIGURE}.png")
-    if csv is not None:
-        write_csv(tables, csv)
     if latex:
         print(f"% \\usepackage{{booktabs}}\n{tables[0].latex()}")
     elif chosen is not None:

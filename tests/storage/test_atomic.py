@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import pytest
 
 from simdist.storage import atomic
-from simdist.storage.atomic import atomic_file, atomic_file_set, atomic_folder
+from simdist.storage.atomic import atomic_file, atomic_file_set, atomic_folder, replace_files, was_replacing
 
 
 def texts(folder: Path) -> dict[str, str]:
@@ -105,3 +105,52 @@ def test_the_file_that_vouches_for_the_others_is_never_there_without_them(
                 pass
         found = texts(folder)
         assert "summary" not in found or set(found.values()) == {"new"}
+
+
+def test_a_folder_that_was_moved_aside_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / ".a.old.writing").mkdir()  # of a writer that was killed between its two moves
+    (tmp_path / ".a.old.writing" / "notes").write_text("mine")
+
+    def replace(source: Path, target: Path) -> None:
+        if source.name == ".a.writing":
+            raise KeyboardInterrupt
+        os.rename(source, target)
+
+    monkeypatch.setattr(atomic.os, "replace", replace)
+    with pytest.raises(KeyboardInterrupt), atomic_folder(tmp_path / "a"):
+        assert texts(tmp_path) == {"a/notes": "mine"}
+    assert texts(tmp_path) == {"a/notes": "mine"}
+
+
+@pytest.mark.parametrize("moves", range(1, 8))
+def test_replaced_files_come_back_after_any_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moves: int) -> None:
+    old = dict.fromkeys(["changed", "deleted", "page", "mine"], "old")
+    new = {"changed": "new", "sub/added": "new", "page": "new", "mine": "old"}
+    for name, text in old.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / ".changed.old.writing").write_text("stale")
+    done = []
+
+    def replace(source: Path, target: Path) -> None:
+        os.rename(source, target)
+        done.append(target)
+        # This is what a killed process would leave.
+        visible = {name: text for name, text in texts(tmp_path).items() if not name.endswith(".writing")}
+        assert visible in (old, new) if "page" in visible else was_replacing(tmp_path / "page")
+        if len(done) == moves:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(atomic.os, "replace", replace)
+    contents = {"changed": b"new", "sub/added": b"new", "deleted": None, "missing": None, "page": b"new"}
+    with suppress(KeyboardInterrupt):
+        replace_files({tmp_path / name: data for name, data in contents.items()})
+    assert texts(tmp_path) == (old if moves <= 6 else new)
+    assert not was_replacing(tmp_path / "page")
+
+
+def test_a_folder_is_not_replaced_by_a_file(tmp_path: Path) -> None:
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b" / "notes").write_text("mine")
+    with pytest.raises(IsADirectoryError):
+        replace_files({tmp_path / "a": b"new", tmp_path / "b": b"new"})
+    assert texts(tmp_path) == {"b/notes": "mine"}

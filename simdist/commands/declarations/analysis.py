@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
@@ -253,7 +254,7 @@ def report(
     """
     from simdist.commands.report_command import report_command
     from simdist.planner.cache_entries import caching_recordings
-    from simdist.reports.page.html_report import choose_report_folder
+    from simdist.reports.page.report_folder import choose_report_folder, lock_report_folder
     from simdist.reports.simulation.report_runs import prepare_report_runs
     from simdist.scenario.overrides import parse_over, parse_set
     from simdist.storage.staging import open_all_results
@@ -268,7 +269,12 @@ def report(
     recorded = {"--retime": retime, "--figure": figure, "--time": time, "--verbose": verbose}
     for option in (option for option, value in (planning if model is None else recorded).items() if value):
         raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
-    with open_all_results(paths, out, print_notice) as (sources, shown), show_progress_bars(), caching_recordings():
+    with (
+        open_all_results(paths, out, print_notice) as (sources, shown),
+        show_progress_bars(),
+        caching_recordings(),
+        ExitStack() as stack,
+    ):
         if model is not None:
             from simdist.commands.report_real_size import real_size_command
             from simdist.runs.measured_step import parse_measured_step
@@ -294,6 +300,7 @@ def report(
         folders = sources
         if placement or networks or network:
             out = choose_report_folder(sources, out)
+            stack.enter_context(lock_report_folder(out))  # another report would replace the copies of the runs
             fixed = parse_set(prepend_network(network, changes))
             folders = prepare_report_runs(sources, out, placement, fixed, networks, print_notice, copies=bool(network))
         return report_command(

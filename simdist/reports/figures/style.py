@@ -410,15 +410,9 @@ def render_figure(figure: Figure, metadata: Mapping[str, Any] | None = None) -> 
     return {kind: file.getvalue() for kind, file in files.items()}
 
 
-def write_figure_files(files: Mapping[str, bytes], stem: Path) -> tuple[Path, Path]:
-    """Write the result of :func:`render_figure` as ``stem.png`` and so on, and return the PNG's and SVG's paths."""
-    stem.parent.mkdir(parents=True, exist_ok=True)
-    paths = {kind: stem.with_name(f"{stem.name}.{kind}") for kind in files}
-    for kind, path in paths.items():
-        path.write_bytes(files[kind])
-    return paths["png"], paths["svg"]
-
-
 def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
     """Write ``stem.png``, ``stem.svg`` and ``stem.pdf``, and return the paths of the first two."""
-    return write_figure_files(render_figure(figure, metadata), stem)
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    for kind, data in render_figure(figure, metadata).items():
+        stem.with_name(f"{stem.name}.{kind}").write_bytes(data)
+    return stem.with_name(f"{stem.name}.png"), stem.with_name(f"{stem.name}.svg")

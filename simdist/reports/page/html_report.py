@@ -7,17 +7,14 @@ import gc
 import gzip
 import math
 import os
-import shutil
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
-from simdist.errors import InputError, format_command
-from simdist.files.folder_format import RUNGS_FOLDER
+from simdist.errors import format_command
 from simdist.files.formats.markdown import escape_markdown
 from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.parallel_calls import map_calls
@@ -27,15 +24,14 @@ from simdist.reports.compare.comparison import Alternative, Comparison, compare
 from simdist.reports.compare.margins import export_range
 from simdist.reports.compare.missed_targets import list_misses
 from simdist.reports.compare.real_size import BAND_NOTE
-from simdist.reports.compare.rungs import Rung
 from simdist.reports.compare.second_size import find_second_size
 from simdist.reports.compare.target_stops import choose_target_stops
 from simdist.reports.compare.timings import list_bandwidths
 from simdist.reports.compare.winners import winners_hold
-from simdist.reports.figures.comparison import SHARED_FIGURE, ReportFigure, draw_all, save_figure
+from simdist.reports.figures.comparison import SHARED_FIGURE, ReportFigure, draw_all
 from simdist.reports.figures.fastest_ranges import get_range_color
 from simdist.reports.figures.scaling import SCALING_FIGURES
-from simdist.reports.figures.style import assign_styles, render_figure, write_figure_files
+from simdist.reports.figures.style import assign_styles, render_figure
 from simdist.reports.page.experiment_summary import define_labels, describe_experiment, describe_latency
 from simdist.reports.page.explorer_data import (
     REPLACED_FIGURES,
@@ -52,6 +48,7 @@ from simdist.reports.page.headline import (
     list_preconditions,
     state_conclusion,
 )
+from simdist.reports.page.report_folder import FIGURES, PAGE, add_figures, choose_rung_folder, replace_report
 from simdist.reports.page.scaling_conclusion import build_scaling_conclusions
 from simdist.reports.page.template_loader import load_template
 from simdist.reports.summary_tables.alternatives import AS_STATED, build_fastest_table
@@ -78,7 +75,6 @@ from simdist.reports.summary_tables.scaling import build_scaling_table, build_sc
 from simdist.reports.summary_tables.timing_settings import build_timing_table
 from simdist.reports.summary_tables.utilization import UtilizationTable
 from simdist.settings.units import format_rate, parse_rate
-from simdist.storage.atomic import write_text_atomically
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.labels import find_differing_settings, join_labels
 from simdist.storage.run_reader import Run
@@ -88,7 +84,6 @@ __all__ = [
     "Comparison",
     "build_report_data",
     "build_tables",
-    "choose_report_folder",
     "compare",
     "write_figures",
     "write_report",
@@ -104,13 +99,16 @@ _LEAD_FIGURES = (
     "time_split",
 )
 _MAX_SETTING_COLUMNS = 6
-_FIGURE_SUFFIXES = ("png", "svg", "pdf")
-_GENERATOR_TAG = '<meta name="generator" content="simdist report">'
+_Rendered = Mapping[str, Mapping[str, bytes]]
 
 
 @disable_full_gc()
 def write_report(
-    comparison: Comparison, folder: Path, used: UtilizationTable | None = None, figure_width: float | None = None
+    comparison: Comparison,
+    folder: Path,
+    used: UtilizationTable | None = None,
+    figure_width: float | None = None,
+    exports: Mapping[Path, bytes] = {},
 ) -> Path:
     """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
@@ -119,87 +117,39 @@ def write_report(
     Args:
         used: the plotted methods' compute utilization by bandwidth; None omits those tables and figures.
         figure_width: the width in inches at which the figures will be printed.
+        exports: the contents of further files that are replaced together with the report.
 
     Raises:
-        InputError: if the folder cannot be written.
+        InputError: if the folder cannot be written. An earlier report is then unchanged.
     """
-    used = used or UtilizationTable([], {})
+    files: dict[Path, bytes] = {}
     for rung, own in [*comparison.rungs.items()][:-1]:
-        write_report(own, _choose_rung_folder(rung, folder), None, figure_width)
+        files |= _build_files(own, choose_rung_folder(folder, rung.name), None, figure_width)
         gc.collect()  # its figures
+    return replace_report(folder, files | _build_files(comparison, folder, used, figure_width), exports)
+
+
+def _build_files(
+    comparison: Comparison, folder: Path, used: UtilizationTable | None, figure_width: float | None
+) -> dict[Path, bytes]:
+    """Return the contents of one page, its tables and its figures."""
+    used = used or UtilizationTable([], {})
     figures = draw_all(comparison, used, figure_width)
-    page = folder / "report.html"
-    with claim_report_folder(folder):
-        if used.rows:
-            used.write(folder / "figures")
-        images = embed_figures(figures, folder / "figures")
-        _match_figure_files(figures, comparison, folder / "figures")
-        texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
-        (folder / "figures").mkdir(exist_ok=True)
-        (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
-        write_text_atomically(page, _render(comparison, used, figures, images, folder))
-    return page
-
-
-def _choose_rung_folder(rung: Rung, folder: Path) -> Path:
-    own = folder / RUNGS_FOLDER / rung.name
-    if own.is_symlink() or own.parent.is_symlink():  # a folder from someone else could link to the user's files
-        raise InputError(f"{own} is behind a symlink, and its target would be overwritten; choose another --out")
-    return choose_report_folder([], own)
-
-
-def _match_figure_files(figures: Sequence[ReportFigure], comparison: Comparison, folder: Path) -> None:
-    """Delete an earlier report's files of omitted figures, and copy the main figure to its second name, if any."""
-    for suffix in _FIGURE_SUFFIXES:
-        for name in (SHARED_FIGURE, *(drawn.name for drawn in figures if drawn.figure is None)):
-            (folder / f"{name}.{suffix}").unlink(missing_ok=True)
-        if comparison.baseline_target and (main := folder / f"time_vs_bandwidth.{suffix}").exists():
-            shutil.copyfile(main, folder / f"{SHARED_FIGURE}.{suffix}")
+    rendered = render_figures(figures)
+    files = name_figure_files(rendered, folder)
+    if comparison.baseline_target and "time_vs_bandwidth" in rendered:
+        files |= name_figure_files({SHARED_FIGURE: rendered["time_vs_bandwidth"]}, folder)
+    tables = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
+    texts = {"tables.md": "\n".join(tables), **(used.format_files() if used.rows else {})}
+    files |= {folder / FIGURES / name: text.encode() for name, text in texts.items()}
+    return files | {folder / PAGE: _render(comparison, used, figures, embed_figures(rendered), folder).encode()}
 
 
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
     """Write only these figures to a report's folder, and return their PNG files. Raise InputError if that fails."""
-    with claim_report_folder(folder, "figures"):
-        return [save_figure(one.figure, folder / "figures" / one.name)[0] for one in figures if one.figure is not None]
-
-
-@contextmanager
-def claim_report_folder(folder: Path, what: str = "the report") -> Iterator[None]:
-    """Mark the figures as simdist's with a placeholder page, if there is no report yet. OSError becomes InputError."""
-    page = folder / "report.html"
-    try:
-        if not page.exists():
-            folder.mkdir(parents=True, exist_ok=True)
-            text = "This report was not finished. <code>simdist report</code> writes all of it."
-            page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>{text}", encoding="utf-8")
-        yield
-    except OSError as error:
-        raise InputError(f"cannot write {what} to {folder}: {error}; choose another folder with --out") from error
-
-
-def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:
-    """Return the report's folder: ``out`` if given, else the only path, else the paths' nearest common parent.
-
-    Raises:
-        InputError: if that is a file or the file system root, or the report would overwrite a symlink or a file that
-            simdist did not write.
-    """
-    folder = out or (paths[0] if len(paths) == 1 else Path(os.path.commonpath([path.resolve() for path in paths])))
-    if folder.exists() and not folder.is_dir():
-        raise InputError(f"{folder} is a file; expected a folder for the report: choose another --out")
-    if folder.resolve() == Path(folder.anchor or "/").resolve():
-        raise InputError(
-            "the only folder that these runs share is the file system root; choose a folder with --out DIR"
-        )
-    page = folder / "report.html"
-    for place in (page, folder / "figures", *folder.glob("figures/*")):
-        if place.is_symlink():  # a folder from someone else could link to the user's files
-            raise InputError(f"{place} is a symlink, and its target would be overwritten; choose another --out")
-    ours = page.exists() and _GENERATOR_TAG in page.read_text(encoding="utf-8", errors="replace")
-    for other in [page] if page.exists() else folder.glob("figures/*"):
-        if not ours:
-            raise InputError(f"{other} was not written by `simdist report`; move it away, or choose another --out")
-    return folder
+    files = name_figure_files(render_figures(figures), folder)
+    add_figures(folder, files)
+    return [path for path in files if path.suffix == ".png"]
 
 
 def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -> list[Table]:
@@ -296,18 +246,26 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def embed_figures(figures: Sequence[ReportFigure], folder: Path) -> dict[str, dict[str, str]]:
-    """Save the drawn figures, and return their ``svg`` and ``pdf`` as data URLs by name, for a self-contained page."""
+def render_figures(figures: Sequence[ReportFigure]) -> _Rendered:
+    """Return the contents of the drawn figures' files, by name and suffix."""
     drawn = {one.name: one.figure for one in figures if one.figure is not None}
-    images = {}
-    rendered = map_calls(render_figure, [*drawn.values()], "Saving figures")
-    for name, files in zip(drawn, rendered, strict=True):
-        write_figure_files(files, folder / name)
-        images[name] = {
+    return dict(zip(drawn, map_calls(render_figure, [*drawn.values()], "Saving figures"), strict=True))
+
+
+def name_figure_files(rendered: _Rendered, folder: Path) -> dict[Path, bytes]:
+    """Return the contents of rendered figures by their paths in a report's folder."""
+    return {folder / FIGURES / f"{name}.{kind}": data for name, own in rendered.items() for kind, data in own.items()}
+
+
+def embed_figures(rendered: _Rendered) -> dict[str, dict[str, str]]:
+    """Return the ``svg`` and ``pdf`` of rendered figures as data URLs, for a self-contained page."""
+    return {
+        name: {
             suffix: f"data:{kind};base64,{base64.b64encode(files[suffix]).decode('ascii')}"
             for suffix, kind in (("svg", "image/svg+xml"), ("pdf", "application/pdf"))
         }
-    return images
+        for name, files in rendered.items()
+    }
 
 
 @cache

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +15,8 @@ from simdist.reports.figures.fastest_ranges import get_range_color
 from simdist.reports.figures.print_width import drawing_for_width, fit_to_width
 from simdist.reports.figures.real_size import assign_choice_styles, plot_real_size
 from simdist.reports.figures.report_figure import ReportFigure
-from simdist.reports.page.html_report import choose_report_folder, claim_report_folder, embed_figures
+from simdist.reports.page.html_report import embed_figures, name_figure_files, render_figures
+from simdist.reports.page.report_folder import PAGE, choose_report_folder, replace_report
 from simdist.reports.page.template_loader import load_template
 from simdist.reports.summary_tables.base import (
     SIZE_SCALES,
@@ -25,7 +27,6 @@ from simdist.reports.summary_tables.base import (
     format_short,
 )
 from simdist.settings.units import SECONDS_PER_DAY, format_count
-from simdist.storage.atomic import write_text_atomically
 from simdist.storage.labels import rate_label
 
 FIGURE = "time_vs_bandwidth"
@@ -82,21 +83,21 @@ def choose_real_size_folder(paths: list[Path], out: Path | None, model: str) -> 
     return choose_report_folder(paths, folder)
 
 
-def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_width: float | None = None) -> Path:
-    """Write ``report.html`` and ``figures/`` to a folder, and return the page. Raise InputError if that fails."""
+def write_real_size_report(
+    comparison: RealSizeComparison, folder: Path, figure_width: float | None = None, exports: Mapping[Path, bytes] = {}
+) -> Path:
+    """Write ``report.html`` and ``figures/`` to a folder, and return the page. See ``write_report``."""
     with drawing_for_width(figure_width):
         figure = plot_real_size(comparison)
     if figure_width is not None:
         fit_to_width(figure, figure_width)
     drawn = ReportFigure(FIGURE, "Time against bandwidth", BAND_NOTE, figure)
-    page = folder / "report.html"
-    with claim_report_folder(folder):
-        text = load_template("real_size.html.j2").render(
-            comparison=comparison,
-            drawn=drawn,
-            image=embed_figures([drawn], folder / "figures")[drawn.name]["svg"],
-            tables=list_real_size_tables(comparison),
-            get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
-        )
-        write_text_atomically(page, text)
-    return page
+    rendered = render_figures([drawn])
+    text = load_template("real_size.html.j2").render(
+        comparison=comparison,
+        drawn=drawn,
+        image=embed_figures(rendered)[drawn.name]["svg"],
+        tables=list_real_size_tables(comparison),
+        get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
+    )
+    return replace_report(folder, {**name_figure_files(rendered, folder), folder / PAGE: text.encode()}, exports)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Literal
 
-from simdist.files.formats.csv_writer import write_csv
+from simdist.files.formats.csv_writer import format_csv
 from simdist.files.formats.markdown import escape_markdown, format_markdown_table
 from simdist.reports.summary_tables.base import Table
 from simdist.settings.units import format_time
@@ -173,29 +172,30 @@ class UtilizationTable:
             )
         return "\n".join([*other, *lines])
 
-    def write(self, folder: Path) -> None:
-        """Write ``bandwidths.md`` (all tables), ``utilisation.csv`` and ``step_vs_bandwidth.csv`` to ``folder``."""
-        folder.mkdir(parents=True, exist_ok=True)
+    def format_files(self) -> dict[str, str]:
+        """Return the contents of ``bandwidths.md`` (all tables), ``utilisation.csv`` and ``step_vs_bandwidth.csv``."""
         needed = [
             [row.label, target, "" if rate is None else f"{rate:.4g}"]
             for row in self.bandwidth_rows
             for target, rate in row.needed.items()
         ]
-        write_csv(folder / "utilisation.csv", ["run", "compute_utilisation", "bandwidth_bit_per_second"], needed)
         steps = [
             [row.label, *(f"{value:.6g}" for value in (rate, seconds, row.model_seconds / seconds))]
             for row in self.bandwidth_rows
             for rate, seconds in {**row.curve, math.inf: row.ideal_seconds}.items()
         ]
         header = ["run", "bandwidth_bit_per_second", "step_seconds", "compute_utilisation"]
-        write_csv(folder / "step_vs_bandwidth.csv", header, steps)
         # repeat the overrides in each row, so that rows from several reports can be combined
         under = "".join(f", {each}" for each in self.overrides)
         texts = []
         for table in self.tables():
             rows = [[name + under, *cells] for name, *cells in table.texts]
             texts.append(f"{escape_markdown(table.title)}:\n\n{format_markdown_table(table.headings, rows)}\n")
-        (folder / "bandwidths.md").write_text("\n".join(texts), encoding="utf-8")
+        return {
+            "bandwidths.md": "\n".join(texts),
+            "utilisation.csv": format_csv(["run", "compute_utilisation", "bandwidth_bit_per_second"], needed),
+            "step_vs_bandwidth.csv": format_csv(header, steps),
+        }
 
 
 def _relative_throughput(rows: Sequence[UtilizationCurve], seconds: Sequence[float]) -> list[str]:
