@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, MutableMapping
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -23,7 +23,7 @@ from simdist.communication.descriptors import CollectiveOp, StepOps, has_unequal
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL
@@ -196,7 +196,9 @@ class StepSimulator:
         self._contention = ContentionModel(self.planner, compute)
         self._prepared: dict[StepGraph, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
-        self._timings = BoundedCache[tuple[object, ...], StepTiming](self._MAX_CACHED)
+        self._timings: MutableMapping[Hashable, StepTiming] = create_bounded_cache(
+            self._MAX_CACHED, lambda timing: 2 * timing.begin.size + len(timing.graph.step)
+        )
         self._replica_size = network.workers // mesh[0]
         self._independent: dict[_PreparedStep, bool] = {}
         #: Under ``overlap.buckets: auto``, each step's number, and the latest step with its number.
@@ -289,12 +291,12 @@ class StepSimulator:
             if longest := float(delays.max()):
                 within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
                 timing = delay_workers(self._simulate(step, within, number, clock, ()), delays)
-                self._cache_timing(key, timing)
+                self._timings[key] = timing
         if timing is None:
             timing = self._compute_timing(prepared, np.array(lag), slowness, clock, in_flight)
             if timing.graph.is_unequal:
                 return replace(timing, groups=self.planner.groups)
-            self._cache_timing(key, timing)
+            self._timings[key] = timing
         return timing
 
     def replay_link_usage(
@@ -380,9 +382,6 @@ class StepSimulator:
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, use_symmetry=not self._exact).run()
-
-    def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
-        self._timings.put(key, timing, 2 * timing.begin.size + len(timing.graph.step))
 
 
 def summarize_times(

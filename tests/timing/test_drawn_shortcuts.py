@@ -10,7 +10,7 @@ from simdist.communication.algorithms.base import OPS
 from simdist.communication.descriptors import CollectiveOp, ComputeOp
 from simdist.network import FatTree, RailOptimised, Star, TwoLevel, flow_solver
 from simdist.program.transfer_labels import OWNER_OPS
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 from simdist.timing.collectives.route_sets import RouteSet
 from simdist.timing.collectives.timed_messages import tabulate_messages
 from simdist.timing.compute.roofline import ComputeModel
@@ -177,9 +177,9 @@ def test_each_kind_of_delay_counts_as_latency(key):
 
 
 def test_bounded_cache_drops_the_oldest_values_but_never_the_latest():
-    cache = BoundedCache(10)
+    cache = create_bounded_cache(10, int)
     for key, size in [("a", 4), ("b", 4), ("a", 5), ("c", 5)]:
-        cache.put(key, size, size)
+        cache[key] = size
     assert [cache.get(key) for key in "abc"] == [5, None, 5]
-    cache.put("d", 11, 11)
+    cache["d"] = 11
     assert [cache.get(key) for key in "acd"] == [None, None, 11]

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +16,7 @@ from simdist.network.array_types import Floats
 from simdist.network.bottleneck_links import Mask
 from simdist.network.capacity_cache import CapacityCache
 from simdist.network.network import Network
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.segments import iter_segments
 from simdist.timing.collectives.selection import AlgorithmSelector
@@ -51,6 +52,7 @@ class _Outline(NamedTuple):
 
     equal_rounds: dict[int, list[int]]
     links: list[Index]
+    elements: int
 
 
 class CollectiveTimer:
@@ -142,9 +144,10 @@ class CollectiveTimer:
         self, plan: Plan, collective: tuple[str, int, int, int], groups: Index, course: CollectiveProgress
     ) -> list[Index]:
         """Advance ``course`` through a ``collective`` (op, bytes, ranks, root), and return the links of each group."""
-        known = self._network.order_results.setdefault(_Outline, BoundedCache(_MAX_OUTLINE_ELEMENTS))
+        empty = create_bounded_cache(_MAX_OUTLINE_ELEMENTS, attrgetter("elements"))
+        known = self._network.order_results.setdefault(_Outline, empty)
         key = plan, collective, groups.tobytes()
-        outline = known.get(key) or _Outline({}, [])
+        outline = known.get(key) or _Outline({}, [], groups.size + 256)
         phases = self.planner.list_phases(plan, *collective)
         rounds = run_phases(phases, self.planner.route_cache, groups, course, outline.equal_rounds)
         if outline.links:
@@ -154,7 +157,7 @@ class CollectiveTimer:
         for routes, _ in groupby(rounds):
             routes.mark_used_links(marked)
         outline.links.extend(map(np.flatnonzero, marked))
-        known.put(key, outline, groups.size + 256)
+        known[key] = outline
         return outline.links
 
     def _on_varying_links(

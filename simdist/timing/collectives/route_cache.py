@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, MutableMapping
 from typing import TypeAlias
 
 from simdist.communication.algorithms.transfers import IntArray
 from simdist.network.network import Network
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 from simdist.timing.collectives.link_counts import CountedRouteSet
-from simdist.timing.collectives.route_sets import Index, RouteSet, build_route_set, identify_messages
+from simdist.timing.collectives.route_sets import Index, RouteSet, build_route_set, get_memory_bytes, identify_messages
 
 #: Route sets with at least this many messages are timed from per-link counts.
 MIN_COUNTED_MESSAGES = 2**10
@@ -25,16 +25,16 @@ class RouteCache:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._known = BoundedCache[Hashable, AnyRouteSet](self._REMEMBERED)
+        self._known: MutableMapping[Hashable, AnyRouteSet] = create_bounded_cache(self._REMEMBERED, get_memory_bytes)
         self._last: Hashable = None
 
     def get_routes(self, groups: Index, source: IntArray, target: IntArray) -> AnyRouteSet:
         """Return the routes from group rank ``source[i]`` to ``target[i]`` in all ``groups``, rows of global ranks."""
         if (last := self._known.get(self._last)) is not None:  # it may have grown by building its per-message routes
-            self._known.put(self._last, last, last.memory_bytes)
+            self._known[self._last] = last
         key = self._last = identify_messages(groups, source, target)
         if (routes := self._known.get(key)) is None:
             is_large = len(groups) * len(source) >= MIN_COUNTED_MESSAGES
             routes = (CountedRouteSet if is_large else build_route_set)(self._network, groups, source, target)
-            self._known.put(key, routes, routes.memory_bytes)
+            self._known[key] = routes
         return routes

@@ -11,6 +11,7 @@ import hashlib
 import math
 from collections.abc import Hashable, Iterator, Sequence
 from copy import copy
+from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -21,12 +22,13 @@ from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route, compute_window_seconds, drain
 from simdist.network.hub_routes import label_components
 from simdist.network.network import Network
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
 #: The most bytes of route sets that are kept for networks with other link rates.
 _SHARED_BYTES = 2**26
+get_memory_bytes = attrgetter("memory_bytes")
 
 
 class SegmentTimes(NamedTuple):
@@ -210,11 +212,12 @@ class RouteSet:
 
 def build_route_set(network: Network, groups: Index, source: IntArray, target: IntArray) -> RouteSet:
     """Return a :class:`RouteSet`, from the analysis of a network with other link rates if there is one."""
-    known: BoundedCache[Hashable, RouteSet] = network.order_results.setdefault(RouteSet, BoundedCache(_SHARED_BYTES))
+    known = network.order_results.setdefault(RouteSet, create_bounded_cache(_SHARED_BYTES, get_memory_bytes))
     key = identify_messages(groups, source, target)
-    if (routes := known.get(key)) is None:
+    routes: RouteSet | None = known.get(key)
+    if routes is None:
         routes = RouteSet(network, groups, source, target)
-        known.put(key, routes, routes.memory_bytes)
+        known[key] = routes
     return routes.with_capacities(network)
 
 

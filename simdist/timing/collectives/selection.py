@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, MutableMapping, Sequence
 from functools import lru_cache, partial
 
 import numpy as np
@@ -19,7 +19,7 @@ from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
 from simdist.program.transfer_labels import OWNER_OPS
 from simdist.settings import is_built_in
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.pipelined_durations import StreamLoadCache
 from simdist.timing.collectives.route_cache import RouteCache
@@ -60,7 +60,9 @@ class AlgorithmSelector:
         self._users: dict[tuple[str, str, int, int], dict[Plan, list[int]]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
         self._tails: dict[tuple[str, str, int, int], tuple[Route | None, ...]] = {}
-        self._pipelines = BoundedCache[Hashable, SegmentPipeline](2**22)
+        self._pipelines: MutableMapping[Hashable, SegmentPipeline] = create_bounded_cache(
+            2**22, lambda pipeline: len(pipeline.script.code) + 256
+        )
 
     @property
     def has_constant_links(self) -> bool:
@@ -165,7 +167,7 @@ class AlgorithmSelector:
                 routes = [Route(route.links, *tail[1:]) for route in routes]
             plan = self.select_plans(*transfer)[number]
             pipeline = SegmentPipeline(script, routes, plan.in_flight(op), plan.asks(op))
-            self._pipelines.put(key, pipeline, len(script.code) + 256)
+            self._pipelines[key] = pipeline
         return pipeline
 
     def stream_tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, MutableMapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
@@ -13,7 +13,7 @@ from simdist.communication.algorithms.transfers import IntArray, Messages, Moves
 from simdist.network.flow_simulator import Route
 from simdist.network.network import Index, Network
 from simdist.network.round_script import RoundScript
-from simdist.timing.bounded_cache import BoundedCache
+from simdist.timing.bounded_cache import create_bounded_cache
 
 
 def list_timed_phases(plan: Plan, op: str, payload_bytes: int, members: int, root: int, evens: bool) -> list[Phase]:
@@ -98,7 +98,7 @@ class MessageTable:
 
 
 #: Bounded by the number of messages.
-_tables = BoundedCache[Hashable, MessageTable](2**23)
+_tables: MutableMapping[Hashable, MessageTable] = create_bounded_cache(2**23, lambda table: len(table.size) + 1024)
 
 
 def tabulate_messages(plan: Plan, op: str, payload_bytes: int, members: int, root: int, evens: bool) -> MessageTable:
@@ -106,7 +106,7 @@ def tabulate_messages(plan: Plan, op: str, payload_bytes: int, members: int, roo
     key = plan, op, payload_bytes, members, root, evens
     if (table := _tables.get(key)) is None:
         table = MessageTable.build(*key)
-        _tables.put(key, table, len(table.size) + 1024)
+        _tables[key] = table
     return table
 
 

@@ -159,7 +159,7 @@ def test_route_cache_evicts_above_its_memory_limit(monkeypatch) -> None:
     book = RouteCache(Star().network(64))
     groups, course = np.arange(64).reshape(1, -1), CollectiveProgress(1, 1)
     list(run_phases(Ring().phases("all_to_all", 640, 64, 0), book, groups, course))
-    assert len(book._known._entries) == 1_000_000 // (64 * 1024)
+    assert len(book._known) == 1_000_000 // (64 * 1024)
 
 
 #: where the slowest messages do not come the longest way, or paths depend on more than the switches at their ends
