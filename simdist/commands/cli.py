@@ -18,6 +18,7 @@ from simdist.commands.declarations import analysis, launching, setup, training
 from simdist.commands.options import COMPLETION, VERSION, example
 from simdist.commands.output import handle_output, report_error, set_debug
 from simdist.errors import InputError
+from simdist.machine.parent_death import end_forks_with_this_thread
 from simdist.machine.safe_stdio import install_safe_streams
 from simdist.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
 from simdist.machine.tempdirs import remove_abandoned
@@ -101,6 +102,7 @@ def run_and_exit(command: Callable[[], object]) -> NoReturn:
     install_safe_streams()
     warnings.formatwarning = _format_warning
     install_signal_handlers()
+    end_forks_with_this_thread()
     try:
         command()
         status: Any = 0

@@ -24,14 +24,42 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the signa
 FORK = """
 import signal
 from pathlib import Path
-from simdist.commands.cli import run_and_exit
 from simdist.machine.parallel_calls import ForkedCall
+wait = ForkedCall(lambda: (Path("ready").touch(), signal.pause()))
+signal.pause()
+"""
+POOL = """
+import multiprocessing, signal, threading
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from simdist.commands.cli import run_and_exit
 
 def command():
-    wait = ForkedCall(lambda: (Path("ready").touch(), signal.pause()))
-    signal.pause()
+    pool = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+    pool.submit(Path("ready").touch)
+    threading.Event().wait()
 
 run_and_exit(command)
+"""
+#: A thread forks a child and ends. The exit status is 0 if the child is still alive afterwards.
+THREAD = """
+import os, threading, time
+from simdist.machine.parent_death import end_forks_with_this_thread
+end_forks_with_this_thread()
+started, go = os.pipe(), os.pipe()
+
+def fork():
+    if os.fork() == 0:
+        os.write(started[1], b" ")
+        os.read(go[0], 1)
+        os._exit(0)
+    os.read(started[0], 1)
+
+threading.Thread(target=fork).start()
+while len(os.listdir("/proc/self/task")) > 1:
+    time.sleep(0.001)
+os.write(go[1], b" ")
+os._exit(os.wait()[1])
 """
 CHECK = """
 from functools import partial
@@ -131,14 +159,8 @@ def list_survivors(command, children, number):
 
 @pytest.mark.parametrize(
     ("program", "number"),
-    [
-        (FORK, signal.SIGTERM),
-        (FORK, signal.SIGKILL),
-        (CHECK, signal.SIGKILL),
-        (SESSION, signal.SIGKILL),
-        (LAUNCH, signal.SIGKILL),
-    ],
-    ids=["terminated fork", "fork", "gpu check", "session", "starting launch"],
+    [(POOL, signal.SIGTERM), *((program, signal.SIGKILL) for program in (POOL, FORK, CHECK, SESSION, LAUNCH))],
+    ids=["terminated pool", "pool", "fork", "gpu check", "session", "starting launch"],
 )
 def test_children_end_with_their_parent(tmp_path, program, number):
     with start(tmp_path, ["-c", program]) as (command, children):
@@ -160,8 +182,12 @@ def test_the_ray_of_a_killed_run_ends(tmp_path):
         assert list_survivors(command, children, signal.SIGKILL) == []
 
 
+def test_the_fork_of_another_thread_outlives_that_thread():
+    assert subprocess.run([sys.executable, "-c", THREAD], check=False).returncode == 0
+
+
 def test_a_child_whose_parent_has_already_died_exits(monkeypatch):
-    monkeypatch.setattr(parent_death, "ctypes", Mock())
+    monkeypatch.setattr(parent_death, "_prctl", Mock())
     monkeypatch.setattr("multiprocessing.parent_process", lambda: SimpleNamespace(is_alive=lambda: False))
     monkeypatch.setattr(os, "_exit", sys.exit)
     with pytest.raises(SystemExit):
