@@ -26,6 +26,7 @@ from simdist.settings.units import format_size, format_time, parse_rate, parse_t
 from simdist.storage.numerics import NumericsWarning
 from simdist.storage.run_reader import Run as Record
 from simdist.storage.run_reader import align_runs, find_runs, read_retimed_run, read_run
+from simdist.url_redaction import redact_data
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -96,7 +97,7 @@ class Run:
     @property
     def settings(self) -> Mapping[str, Any]:
         """The contents of ``scenario.yaml`` as plain data, for a scenario or a launched script. Nothing is imported."""
-        return self.record.saved
+        return dict(redact_data(self.record.saved))
 
     @cached_property
     def scenario(self) -> Scenario:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from simdist.errors import InputError
 from simdist.files.import_trust import check_script_allowed
+from simdist.files.remote import require_credentials
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.storage.launched_scripts import format_words
 from simdist.storage.schemas import Environment, read_json
+from simdist.url_redaction import MASK, redact_arguments
 
 #: Launches in earlier run-folder formats left out most elementwise work, and all copies to the host.
 _FIRST_FORMAT_WITH_TRAFFIC = 5
@@ -29,7 +31,7 @@ def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[
         log: called with a remark if the script, or the work that a launch times, has changed since the saved run.
 
     Raises:
-        InputError: if the active import policy blocks the script, or its directory does not exist.
+        InputError: if the active import policy blocks the script, its directory does not exist, or a secret is masked.
     """
     script = settings.launch
     file = None if script.module else Path(script.directory, script.script)
@@ -39,6 +41,7 @@ def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[
             f"launch.directory: got {script.directory!r}, which does not exist; expected the script's working "
             "directory: --set launch.directory=DIR"
         )
+    _require_secrets(script.args)
     saved = (Path(source) if Path(source).is_dir() else Path(source).parent) / "environment.json"
     if not saved.is_file():
         return
@@ -51,3 +54,16 @@ def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[
     recorded = environment.get("script_sha256")
     if recorded and file and file.is_file() and hashlib.sha256(file.read_bytes()).hexdigest() != recorded:
         log(f"{format_words([script.script])} differs from the script of the saved run, so results can differ")
+
+
+def _require_secrets(args: Sequence[str]) -> None:
+    """Raise InputError if an argument has a mask where the saved launch had a secret."""
+    require_credentials(args)
+    # Only the masks that redaction would write again count, so that an argument such as a glob may contain stars.
+    masked = redact_arguments([word.replace(MASK, "secret") for word in args])
+    if indices := [index for index, word in enumerate(args) if MASK in word and MASK in masked[index]]:
+        overrides = " ".join(f"""--set 'launch.args.{index}="VALUE"'""" for index in indices)
+        raise InputError(
+            f"launch.args: got {format_words(args)}, whose secrets were not saved; expected each argument that "
+            f"contains {MASK} again, in full: {overrides}"
+        )

@@ -20,7 +20,7 @@ def flatten_config(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
         result |= (
             flatten_config(value, f"{prefix}{key}.")
             if isinstance(value, Mapping)
-            else {f"{prefix}{key}": redact_data(value)}
+            else redact_data({f"{prefix}{key}": value})
         )
     return result
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.program.mesh_shape import parse_axis
 from simdist.settings.units import format_size
-from simdist.url_redaction import redact
+from simdist.url_redaction import redact_arguments
 
 #: Number of hexadecimal digits of a script's hash that identify its version in comparisons.
 _VERSION_DIGITS = 8
@@ -34,7 +34,7 @@ def format_words(words: Sequence[str]) -> str:
     >>> print(format_words(["train.py", "--name", "a b\n"]))
     train.py --name 'a b\n'
     """
-    text = shlex.join(map(redact, words))
+    text = shlex.join(redact_arguments(words))
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
 
 

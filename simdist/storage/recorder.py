@@ -79,8 +79,8 @@ class Recorder:
             "format_version": FORMAT_VERSION,
             "numerics_revision": NUMERICS_REVISION,
             "timing_revision": TIMING_REVISION,
-            **environment,
             **describe_machine(),
+            **environment,
         }
         self._scenario = scenario_yaml
         self._folder_stat = self.folder.stat()

@@ -9,13 +9,13 @@ from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, is_successful, trackers
-from simdist.url_redaction import redact_data
+from simdist.url_redaction import redact_arguments
 
 
 @contextmanager
 def _redact_argv() -> Iterator[None]:
     """Hide credentials from W&B, which records ``sys.argv`` when a run starts."""
-    original, sys.argv = sys.argv, redact_data(sys.argv)
+    original, sys.argv = sys.argv, redact_arguments(sys.argv)
     try:
         yield
     finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
@@ -39,6 +40,7 @@ from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
 from simdist.settings.units import format_size
 from simdist.timing.compute.settings import ComputeSettings
+from simdist.url_redaction import redact_argument_copies
 
 _RESTARTS = {LATE_PARTIAL_BACKWARD: "with launch.fast_forward=false", LATE_END_STEP: "with only its own steps"}
 #: The functions that start processes, and Lightning's strategy that does so.
@@ -96,6 +98,8 @@ def _attempt_launch(
     spec = replace(build_spec(settings), finds_updates=finds_updates)
     losses = read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": spec.hash_script(), "notes": []}
+    # A program that calls simdist.launch may have received the script's secrets under any name.
+    environment["command"] = [redact_argument_copies(word, spec.args) for word in sys.argv]
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
         folder = recorder.folder
@@ -136,6 +140,8 @@ def _attempt_launch(
             status = "interrupted"
         except (InputError, RunError) as error:
             outcome = outcome._replace(error=str(error))
+        if outcome.error:
+            outcome = outcome._replace(error=redact_argument_copies(outcome.error, spec.args))
         if status != "done":
             results.record.finish(complete=False)
         notes = [

@@ -19,6 +19,7 @@ from simdist.storage.output_folder import unwritable_error
 from simdist.storage.recorder import Recorder, write_json
 from simdist.storage.run_reader import Run, find_runs
 from simdist.storage.schemas import dump_settings, read_yaml
+from simdist.url_redaction import redact_data
 
 #: Hidden, so that later reports of the folder do not count each run twice.
 _COPIES = ".retimed-runs"
@@ -98,7 +99,7 @@ def _copy_run(run: Run, copy: Path, sites: SiteOptions, fixed: Mapping[str, Any]
         for file in (*run.path.iterdir(), *retimed.iterdir()):
             if file.suffix in _RESULT_SUFFIXES and file.name != "network.yaml" and file.is_file():
                 shutil.copyfile(file, copy / file.name)
-        scenario = {**run.saved, **read_yaml(retimed / "network.yaml")}
+        scenario = redact_data({**run.saved, **read_yaml(retimed / "network.yaml")})
     write_json(copy / "environment.json", {**run.environment, "timing_revision": TIMING_REVISION})
     Recorder(copy).write_scenario(dump_settings(scenario))
     write_json(copy / "summary.json", {**run.summary, "overridden": [*fixed], **result.rows[0][1]})
