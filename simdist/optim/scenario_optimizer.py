@@ -76,7 +76,8 @@ def build_optimizer(
         trust: Whether to import code that is stored with a run folder or YAML file.
 
     Raises:
-        InputError: If the scenario is invalid, or uses neither per-step gradient averaging nor an outer optimizer.
+        InputError: If the scenario is invalid, has ``privacy``, or uses neither per-step gradient averaging nor an
+            outer optimizer.
 
     Warns:
         UserWarning: Once, naming each setting that affects the scenario's updates or bytes and is not carried over.
@@ -89,6 +90,11 @@ def build_optimizer(
     with guard():
         original = scenario if isinstance(scenario, Scenario) else load_scenario(os.fspath(scenario))
     scenario = override(original, settings or {})
+    if scenario.privacy is not None:
+        raise InputError(
+            "privacy: an optimizer does not see per-example gradients, so the job would have no privacy guarantee; "
+            "expected the settings {'privacy': None}, and a library such as Opacus to clip and add noise"
+        )
     with guard():  # a plan builds the scenario's model
         scenario, choice = resolve_buckets(scenario, source)
     if choice and not (dist.is_initialized() and dist.get_rank()):

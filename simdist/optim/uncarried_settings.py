@@ -66,7 +66,6 @@ UNCARRIED = {
     "evaluation.ema": "use torch.optim.swa_utils",
     "evaluation.swa": "use torch.optim.swa_utils",
     "attack": _SIMULATED,
-    "privacy": "the job is not private",
 }
 
 

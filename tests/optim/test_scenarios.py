@@ -81,6 +81,13 @@ def test_one_process_repeats_a_run_folder_across_a_checkpoint(name, tmp_path):
     torch.testing.assert_close(dict(model.state_dict()), dict(run.parameters), rtol=0, atol=1e-9)
 
 
+def test_a_private_scenario_is_rejected_unless_privacy_is_removed():
+    scenario = simdist.Scenario(workload={"name": "byte_gpt"}, optimizer={"name": "sgd", "lr": 1.0}, privacy={})
+    with pytest.raises(InputError, match="no privacy guarantee"):
+        build_optimizer(scenario, make_model())
+    build_optimizer(scenario, make_model().float(), {"privacy": None})
+
+
 def test_a_setting_is_named_unless_it_is_declared_as_carried(monkeypatch):
     monkeypatch.setattr(uncarried_settings, "CARRIED", set(uncarried_settings.CARRIED) - {"schedule.every"})
     with pytest.warns(UserWarning, match=r"over:\s+schedule.every=2: .*$"):
