@@ -21,7 +21,7 @@ from pydantic import (
 )
 
 from simdist.communication.algorithms import collectives_named
-from simdist.errors import InputError, warn_caller
+from simdist.errors import InputError
 from simdist.machine.limits import WORKER_LIMIT
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
@@ -61,7 +61,7 @@ class MeshSettings(Settings):
         reshard_after_forward: whether an FSDP unit is freed after the forward pass and gathered again for the backward
             pass; null uses the FSDP2 default, which reshards all units except the root. Pipeline stages gather once per
             step unless this is true. A divisor N > 1 of ``shards`` keeps a copy of every unit on each N consecutive
-            workers, such as a server's, which gather it among themselves (docs/time.md).
+            workers, such as a server's, which gather it among themselves (docs/time.md). As in FSDP2, 1 is false.
         gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
             pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
             together after the backward pass. Null selects ``by_unit``, with two exceptions: the optimizer synchronizes
@@ -101,13 +101,12 @@ class MeshSettings(Settings):
     @field_validator("reshard_after_forward", mode="wrap")
     @classmethod
     def _parse_resharding(cls, value: Any, parse: ValidatorFunctionWrapHandler) -> Any:
-        if value is not True and value in (1, "1"):
-            warn_caller("mesh.reshard_after_forward: 1 means true here, but false in FSDP2; write true or false")
+        if str(value) in ("1", "1.0"):  # groups of one worker, each of which keeps the whole unit
+            return False
         try:
-            parsed = parse(value)
+            return parse(value)
         except ValueError:
             raise ValueError(f"got {value!r}; expected true or false, or a number of workers") from None
-        return True if parsed == 1 else parsed
 
     @model_validator(mode="after")
     def _check_workers(self) -> MeshSettings:

@@ -121,10 +121,9 @@ def test_resuming_with_another_size_keeps_the_earlier_steps(train, before, after
     assert_same_result(resumed, resumed.retime({"network.bandwidth": 8 * SLOW})[0])
 
 
-def test_zero_and_one_remain_booleans():
-    assert MeshSettings(shards=4, reshard_after_forward=0).reshard_after_forward is False
-    with pytest.warns(UserWarning, match=KEY):
-        assert MeshSettings(shards=4, reshard_after_forward=1).reshard_after_forward is True
+@pytest.mark.parametrize("value", [0, 1, 1.0, "1", False, True])
+def test_one_means_false_as_in_fsdp2(value):
+    assert MeshSettings(shards=4, reshard_after_forward=value).reshard_after_forward is (value is True)
 
 
 @pytest.mark.parametrize("shards", [1, 4])
