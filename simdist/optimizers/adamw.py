@@ -6,10 +6,8 @@ from collections.abc import Sequence
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from pydantic import field_validator
 from torch import Tensor
 
-from simdist.errors import warn_caller
 from simdist.linalg.blockwise import iter_blocks, map_blockwise
 from simdist.linalg.meta_tensor_branching import Decide
 from simdist.optimizers.adamw_kernel import can_compile, update_compiled
@@ -148,13 +146,6 @@ class AdamW(AdamWBase):
     """
 
     name: str = "adamw"
-
-    @field_validator("name")
-    @classmethod
-    def _warn_of_other_name(cls, name: str) -> str:
-        if cls is AdamW and name != "adamw":
-            warn_caller(f"got the name {name!r} in AdamW's settings, such as auxiliary, so AdamW runs; expected adamw")
-        return name
 
 
 class _PendingMoments(NamedTuple):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 import torch
-from pydantic import AfterValidator
+from pydantic import AfterValidator, field_validator
 from torch import Tensor
 
 from simdist.linalg.meta_tensor_branching import Decide
@@ -23,7 +23,7 @@ from simdist.program import MeshShape, Worker, together
 from simdist.program.state_layout import StateLayout
 from simdist.program.state_serialization import iter_tensors
 from simdist.program.step_pattern import StepPattern
-from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings
+from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings, check_own_name
 from simdist.settings.registry import Registry
 
 
@@ -115,6 +115,11 @@ class Rule(Settings, ABC):
     #: Whether stacks need no padding to :meth:`multiple`, which saves time and memory on many workers. A user's
     #: subclass that overrides methods must set this itself.
     supports_unequal_owners: ClassVar[bool] = True
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, name: str) -> str:
+        return check_own_name(cls, name)
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:

@@ -21,8 +21,8 @@ class GroupedAdamW(AdamWBase):
     Checked against: Two separate runs of ``adamw`` (``tests/optimizers/test_param_groups.py``).
 
     Attributes:
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
-            instead. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``name`` also selects ``sgd`` or
+            ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
     """
 
     name: str = "grouped_adamw"

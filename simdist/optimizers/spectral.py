@@ -10,9 +10,11 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import SerializeAsAny, ValidatorFunctionWrapHandler, WrapValidator, model_validator
 
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.base import Rule
+from simdist.optimizers.base import Rule, optimizers
+from simdist.optimizers.lion import Lion
 from simdist.optimizers.sgd import SGD
 from simdist.settings import Coerced
+from simdist.settings.named_config import ComponentKind
 
 Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "rank_comp"]
 
@@ -36,25 +38,24 @@ def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
     return factors[scale]
 
 
-def _selects_sgd(value: Any) -> bool:
-    # Stored runs have an AdamW under this name, with its ``betas``, where SGD was not yet accepted.
-    return isinstance(value, Mapping) and value.get("name") == SGD.model_fields["name"].default and "betas" not in value
+_AUXILIARY = ComponentKind(optimizers, Rule, "simdist.optimizers", default="adamw")
 
 
-def _accept_sgd(value: Any, validate_adamw: ValidatorFunctionWrapHandler) -> Any:
-    if isinstance(value, SGD) or _selects_sgd(value):
-        return SGD.model_validate(value)
-    return validate_adamw(value)
+def _select_auxiliary(value: Any, _: ValidatorFunctionWrapHandler) -> Any:
+    name = value.get("name", _AUXILIARY.default) if isinstance(value, Mapping) else value
+    if not issubclass(type(value) if isinstance(value, Rule) else _AUXILIARY.resolve_class(name), AdamW | SGD | Lion):
+        raise ValueError(f"got {getattr(name, 'name', name)!r} as the auxiliary optimizer; expected adamw, sgd or lion")
+    return _AUXILIARY.instantiate(value)
 
 
-#: The type of the ``auxiliary`` setting: AdamW or SGD. It is declared as AdamW so that the reference lists its keys.
-AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_accept_sgd)]
+#: The type of the ``auxiliary`` setting: AdamW, SGD or Lion. It is declared as AdamW so that the reference lists keys.
+AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_select_auxiliary)]
 
 
 def accepts_auxiliary_sgd(kind: type[Rule]) -> bool:
     """Return whether an optimizer has an ``auxiliary`` setting of the type :data:`AuxiliarySetting`."""
     field = kind.model_fields.get("auxiliary")
-    return field is not None and WrapValidator(_accept_sgd) in field.metadata
+    return field is not None and WrapValidator(_select_auxiliary) in field.metadata
 
 
 class SpectralOptimizer(Rule, ABC):
@@ -64,8 +65,8 @@ class SpectralOptimizer(Rule, ABC):
         scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
             max(m, n)), ``rank_comp`` is sqrt(min(m, n) / r) for an update of rank r.
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
-            instead. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``name`` also selects ``sgd`` or
+            ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
     """
 
     scale: Scale
@@ -78,7 +79,7 @@ class SpectralOptimizer(Rule, ABC):
     def _fill_auxiliary_defaults(cls, given: Any) -> Any:
         """Return the config ``given`` with default AdamW settings added for keys that ``given["auxiliary"]`` lacks."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
-            if _selects_sgd(given["auxiliary"]):
+            if given["auxiliary"].get("name", _AUXILIARY.default) != _AUXILIARY.default:
                 return given
             given = {**given, "auxiliary": {**cls.model_fields["auxiliary"].default.model_dump(), **given["auxiliary"]}}
         return given

@@ -15,6 +15,7 @@ SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "workload": ("name", frozenset()),
     "workload.partition": ("name", frozenset({"shards", "seed"})),
     "optimizer": ("name", frozenset()),
+    "optimizer.auxiliary": ("name", frozenset()),
     "schedule": ("name", frozenset()),
     "schedule.outer": ("name", frozenset()),
     "compression.replicas": ("name", frozenset()),

@@ -6,9 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
+from pydantic import field_validator
+
 from simdist.errors import InputError
 from simdist.program.step_pattern import StepPattern
-from simdist.settings import Settings
+from simdist.settings import Settings, check_own_name
 from simdist.settings.registry import Registry
 
 if TYPE_CHECKING:
@@ -95,6 +97,11 @@ class Schedule(Settings, ABC):
 
     #: Description of the last step's ``train_loss``, for ``summary.json`` and the final table.
     train_loss_is: ClassVar[str] = "mean over all workers of the last step's batches, before that step's update"
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, name: str) -> str:
+        return check_own_name(cls, name)
 
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:

@@ -77,6 +77,14 @@ class Settings(BaseModel):
         return None
 
 
+def check_own_name(component: type[Settings], name: str) -> str:
+    """Return ``name``, unless a built-in class got another one than its own, which would not change what runs."""
+    own = component.model_fields["name"]
+    if is_built_in(component) and not own.is_required() and name != own.default:
+        raise ValueError(f"got {name!r} where only {component.__name__} can run; expected {own.default!r}")
+    return name
+
+
 def validate_stored_fields(settings: type[Settings], section: str, values: Mapping[str, Any]) -> dict[str, Any]:
     """Validate and return ``values``, which were read from the section ``section`` of a saved run's configuration.
 

@@ -1,35 +1,57 @@
 """Optimizer settings that select or depend on other settings."""
 
 import pytest
+import torch
 
-from simdist.optimizers import AdamW, Muon
+import simdist
+from simdist.errors import InputError
+from simdist.optim import build_optimizer
+from simdist.optimizers import SGD, AdamW, Lion, Muon
 from simdist.optimizers.config import OPTIMIZER
+from simdist.scenario.overrides import override
+
+
+class Own(AdamW):
+    name: str = "own"
+
+
+def build_scenario(**settings):
+    return simdist.Scenario(workload={"name": "teacher"}, **{"optimizer": {"name": "muon", "lr": 0.1}, **settings})
+
+
+@pytest.mark.parametrize("name", ["muon", "grouped_adamw"])
+@pytest.mark.parametrize("auxiliary", [Lion(lr=0.3), SGD(lr=0.3), Own(lr=0.3)], ids=lambda rule: rule.name)
+def test_the_named_auxiliary_optimizer_is_selected_and_saved(name, auxiliary):
+    scenario = build_scenario(optimizer={"name": name, "lr": 0.1})
+    changes = {"optimizer.auxiliary.name": OPTIMIZER.name(auxiliary), "optimizer.auxiliary.lr": 0.3}
+    saved = simdist.Scenario(**override(scenario, changes).to_dict())
+    assert saved.optimizer.rule_for("embedding") == auxiliary
+
+
+def test_an_auxiliary_lion_steps_along_the_sign():
+    model = torch.nn.Linear(4, 4)
+    scenario = build_scenario(optimizer={"name": "muon", "lr": 0.1, "auxiliary": {"name": "lion", "lr": 0.25}})
+    optimizer, _ = build_optimizer(scenario, model, roles={"weight": "matrix"})
+    start = model.bias.detach().clone()
+    for gradient in (1.0, -0.1):  # the second direction is 0.9 * 0.01 - 0.1 * 0.1 < 0
+        model.weight.grad, model.bias.grad = torch.eye(4), torch.full((4,), gradient)
+        optimizer.step()
+    torch.testing.assert_close(model.bias.detach(), start)
 
 
 @pytest.mark.parametrize(
-    ("name", "auxiliary"),
-    [("muon", "lion"), ("grouped_adamw", "lion"), ("frugal", "sgd"), ("torch.optim:SGD", "sgd")],
+    "build",
+    [
+        lambda: Muon(lr=0.1, auxiliary={"name": "muon", "lr": 0.1}),
+        lambda: Muon(lr=0.1, auxiliary=Muon(lr=0.1)),
+        lambda: AdamW(name="muon", lr=0.1),
+        lambda: build_scenario(optimizer={"name": "frugal", "lr": 0.1, "auxiliary": {"name": "muon", "lr": 0.1}}),
+        lambda: build_scenario(schedule={"name": "sparta", "diloco": {"name": "muloco", "every": 2}}),
+    ],
 )
-def test_an_unsupported_auxiliary_optimizer_warns(name, auxiliary):
-    with pytest.warns(UserWarning, match=f"'{auxiliary}'.*AdamW"):
-        rule = OPTIMIZER.instantiate({"name": name, "lr": 0.1, "auxiliary": {"name": auxiliary, "lr": 0.1}})
-    assert type(rule.auxiliary) is AdamW
-
-
-@pytest.mark.parametrize("name", ["grouped_adamw", "adadion_v3"])
-def test_a_stored_adamw_under_the_name_of_sgd_stays_adamw(name):
-    stored = AdamW(lr=0.1).model_dump() | {"name": "sgd"}
-    with pytest.warns(UserWarning, match="'sgd'.*AdamW"):
-        rule = OPTIMIZER.instantiate({"name": name, "lr": 0.1, "auxiliary": stored})
-    assert type(rule.auxiliary) is AdamW
-
-
-def test_supported_auxiliary_optimizers_do_not_warn():
-    class Own(AdamW):
-        name: str = "own"
-
-    for auxiliary in ({"name": "sgd", "lr": 0.1}, {"name": "adamw"}, Own(lr=0.1)):
-        Muon(lr=0.1, auxiliary=auxiliary)
+def test_a_name_that_cannot_run_is_rejected(build):
+    with pytest.raises(InputError, match=r"got 'mu(on|loco)'.*expected '?(adamw|diloco)"):
+        build()
 
 
 @pytest.mark.parametrize(

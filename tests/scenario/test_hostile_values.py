@@ -46,7 +46,6 @@ def keys(scenario: str) -> list[str]:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("value", HOSTILE, ids=lambda value: f"{value[:12]}-{len(value)}")
 @pytest.mark.filterwarnings("ignore:network.host_.* has no effect:UserWarning")
-@pytest.mark.filterwarnings("ignore:got the name .* so AdamW runs")
 def test_every_key_takes_a_value_or_refuses_it(scenario: str, keys: list[str], value: str) -> None:
     """Nothing is built here: the next test runs what was taken."""
     assert len(keys) > 80
