@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
+from simdist.errors import InputError
 from simdist.reports.compare.assumptions import describe_unshown_retimings, select_retimings
 from simdist.reports.compare.budgets import merge_budgets, read_study_target
 from simdist.reports.compare.conditions import Difference
@@ -55,6 +56,7 @@ from simdist.reports.compare.timings import (
     rank_on_grid,
 )
 from simdist.reports.compare.traffic import measure_traffic
+from simdist.reports.compare.training_data import check_unchanged_data, describe_different_data
 from simdist.reports.compare.warnings import (
     describe_revisions,
     explain_one_replica,
@@ -126,6 +128,11 @@ class ComparisonData:
         return bool(describe_revisions(self.runs))
 
     @cached_property
+    def mixes_data(self) -> bool:
+        """Whether the methods were trained on different data, so that no loss ranks them."""
+        return bool(describe_different_data([run for method in self.shown for run in method.runs]))
+
+    @cached_property
     def differences(self) -> list[Difference]:
         """The conditions that differ between the methods, other than those being compared."""
         return find_run_differences(self.shown, self.tunings, self.link_use)
@@ -169,8 +176,8 @@ class ComparisonData:
 
     @cached_property
     def final_loss_verdict(self) -> Verdict | None:
-        """The ranking by final loss, or None if no run has a final loss."""
-        return rank_methods(self.final_losses).at() if self.final_losses else None
+        """The ranking by final loss, or None if no run has one or the methods were trained on different data."""
+        return rank_methods(self.final_losses).at() if self.final_losses and not self.mixes_data else None
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:
@@ -515,7 +522,8 @@ def compare(
             hyperparameters and execution settings such as the engine.
 
     Raises:
-        InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.
+        InputError: if a path has no readable run with a recorded step, no run has a key in ``by``, or runs of
+            the same workload were trained on different data.
     """
 
     def compare_race(runs: Sequence[Run], folders: Sequence[Path]) -> Comparison:
@@ -577,14 +585,18 @@ def add_folder_context(comparison: Comparison, paths: Sequence[Path]) -> Compari
 
 def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Build a comparison from runs that are already read, labeled and retimed; see :func:`compare`."""
-    runs = [replace(run, label=run.label) for run in runs]
+    check_unchanged_data(runs)
     methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
     baseline: Method | None = methods[0]
     if len(methods) == 1 and len(methods[0].settings) > 1 and by is None:
         methods = methods[0].split_settings()  # with a single method, compare its settings
         baseline = None
     best = [run for method in methods for run in method.runs]
-    if isinstance(target, str):
+    if mixed := describe_different_data(best):
+        if target is not None:
+            raise InputError(f"--target: got {target} for runs on {mixed}; expected only runs on the same data")
+        chosen = choose_target(best)
+    elif isinstance(target, str):
         chosen = parse_target(target, best)
     elif target is None and (stored := read_study_target(best)) is not None:
         chosen = replace(choose_target(best, stored), rule=STUDY_TARGET_RULE)

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from simdist.errors import InputError
+from simdist.reports.compare.training_data import describe_different_data
 from simdist.storage.run_reader import Run, StepColumns
 from simdist.storage.schemas import Column
 
@@ -298,7 +299,8 @@ def round_target_up(loss: float) -> float:
 def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequence[Run] = ()) -> Target:
     """Choose the target loss for comparing runs: the baseline's final loss, or without one the highest of all.
 
-    Unfinished runs are excluded, as are runs whose loss did not improve, which would make the target trivial.
+    Unfinished runs are excluded, as are runs whose loss did not improve, which would make the target trivial. Runs on
+    different data have no target.
 
     Args:
         loss: a user-specified target to use instead.
@@ -312,6 +314,8 @@ def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequ
         if not math.isfinite(loss):
             raise InputError(f"--target: got {loss}; expected a loss")
         return Target(loss, kind, USER_TARGET_RULE)
+    if mixed := describe_different_data(runs):
+        return Target(math.nan, kind, f"the runs were trained on {mixed}")
     ended = [run for run in runs if run.finished and math.isfinite(final_loss(run, kind))]
     if not ended:
         why = "the runs recorded no loss" if any(run.finished for run in runs) else "no run finished"

@@ -62,17 +62,15 @@ def find_run_differences(
 
 
 def _describe_models(runs: Mapping[str, Run]) -> dict[str, dict[str, Any]]:
-    """Return the recorded size and data of each run, and the workload settings that all of them have."""
+    """Return the recorded size of each run, and the workload settings that all of them have."""
     settings = {label: flatten_config({"workload": run.scenario.get("workload") or {}}) for label, run in runs.items()}
     shared = [key for key in next(iter(settings.values()), ()) if all(key in one for one in settings.values())]
     facts = {}
     for label, run in runs.items():
-        data = run.environment.get("data_sha256")
         facts[label] = {
             **{key: _describe_setting(settings[label][key]) for key in shared if key != "workload.batch"},
             "workload.partition": (run.scenario.get("workload", {}).get("partition") or {}).get("name", "none"),
             "parameters": run.summary.get("parameters"),
-            "data_sha256": data and str(data)[:12],
         }
     return facts
 

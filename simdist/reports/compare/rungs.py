@@ -1,4 +1,4 @@
-"""Division of runs into rungs, which are concluded separately: those of a study, or the model sizes of a sweep."""
+"""Division of runs into rungs, which are concluded separately: those of a study, or a sweep's sizes and data."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 from simdist.files.folder_format import find_ladder
 from simdist.reports.compare.budgets import get_study_file
+from simdist.reports.compare.training_data import get_data_hash
 from simdist.storage.config_diff import canonical_json, flatten_config, is_within
 from simdist.storage.grouping import group_by, identify_runs
 from simdist.storage.labels import format_setting
@@ -54,7 +55,7 @@ def split_rungs(runs: Sequence[Run]) -> list[Rung]:
     if any(run.launched for run in runs):
         return []
     groups = [*group_by(runs, lambda run: canonical_json(_select_model_settings(run))).values()]
-    if len({group[0].summary.get(SIZE) for group in groups}) < 2:
+    if len({(group[0].summary.get(SIZE), get_data_hash(group[0])) for group in groups}) < 2:
         return []
     # If the sizes do not have the same rivals, the model is a part of the methods that are being compared.
     methods = [{one.method for one in identify_runs([run.scenario for run in group])} for group in groups]

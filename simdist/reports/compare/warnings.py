@@ -46,10 +46,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
         without_result: names of run folders under the same paths that have no results.
     """
     messages = describe_revisions(runs) + describe_memory_shortages(runs)
-    # A launched script's data is unknown, which does not make it different.
     trained = [run for run in runs if run.summary.get("engine") != "plan" and not run.launched]
-    if split := _by_value(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
-        messages.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
     splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
     differences = [f"{FINGERPRINT_TITLES[key]} {split}" for key, split in splits.items() if split]
     if differences:

@@ -368,6 +368,8 @@ def _format_log_time(log_seconds: float) -> str:
 def _describe_losses(comparison: Comparison) -> str:
     verdict = comparison.data.final_loss_verdict
     loss = f"final {comparison.final_kind} loss"
+    if comparison.data.mixes_data:
+        return "Final losses are not ranked"
     if verdict is None:
         has_diverged = any(run.diverged for run in comparison.shown_runs)
         return "Training diverged" if has_diverged else "No final loss was recorded"

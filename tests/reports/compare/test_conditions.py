@@ -160,7 +160,6 @@ def test_more_replicas_are_named_by_the_tokens_that_they_saw(tmp_path):
 @pytest.mark.parametrize(
     ("first", "second", "quantity"),
     [
-        ({"environment": {"data_sha256": "aa"}}, {"environment": {"data_sha256": "bb"}}, "data_sha256"),
         ({"settings": {"workload.corpus": "/a/text"}}, {"settings": {"workload.corpus": "/b/text"}}, None),
         ({"settings": {"workload.tied": None}}, {"settings": {"workload.tied": True}}, "workload.tied"),
         ({"settings": {"workload.partition": {"name": "dirichlet"}}}, {}, "workload.partition"),

@@ -53,14 +53,6 @@ def test_runs_of_earlier_versions_alone_need_none_either(write_run, tmp_path: Pa
     assert told(tmp_path) == []
 
 
-def test_other_data_are_told_with_the_runs(write_run, tmp_path: Path) -> None:
-    write_run("a", optimizer="adamw", environment={"data_sha256": "ab" * 32})
-    write_run("b", optimizer="muon", environment={"data_sha256": "cd" * 32})
-    write_run("c", optimizer="dion")
-    [notice] = told(tmp_path)
-    assert "(data_sha256 abababababab: AdamW; cdcdcdcdcdcd: Muon; not recorded: Dion)" in notice
-
-
 @pytest.mark.parametrize(
     ("other", "words"),
     [
@@ -111,19 +103,19 @@ def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
 
 
 def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    write_run("x/a", optimizer="adamw", environment={"data_sha256": "ab" * 32})
-    write_run("x/b", optimizer="muon", environment={"data_sha256": "cd" * 32})
+    write_run("x/a", optimizer="adamw", environment={"arithmetic": EPYC})
+    write_run("x/b", optimizer="muon", environment={"arithmetic": EPYC | {"torch": "1.0"}})
     (write_run("x/stopped") / "summary.json").unlink()
     report_command([tmp_path / "x"], None)
     printed = capsys.readouterr()
     text = (tmp_path / "x" / "report.html").read_text()
-    assert "Note: Trained on different data" in printed.err
+    assert "Note: Computed with different numerics" in printed.err
     assert re.search(
         rf"Not finished[^:]*: {re.escape(str(tmp_path / 'x' / 'stopped'))}\.", " ".join(printed.err.split())
     )
     top = text[: text.index("<h2>")]
-    assert re.findall(r'class="notice">(\w+)', top) == ["Trained", "Not"]
-    assert build_report_data(compare([tmp_path / "x"]))["notices"][0].startswith("Trained on different data")
+    assert re.findall(r'class="notice">(\w+)', top) == ["Computed", "Not"]
+    assert build_report_data(compare([tmp_path / "x"]))["notices"][0].startswith("Computed with different numerics")
 
 
 # -- runs that did not come to their end ------------------------------------------------------------------------------
