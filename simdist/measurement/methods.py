@@ -59,9 +59,14 @@ def prepare_scenario(scenario: Scenario, steps: int = 0) -> Scenario:
     """Return the scenario for one process, and long enough that its special last step is not among ``steps``."""
     scenario, _ = resolve_buckets(scenario)  # on its own network, as in the user's job
     engine = scenario.engine.model_dump(include={"device", "threads", "deterministic"})
-    device = {"device": "cpu-core"} if engine["device"] == "cpu" else {}
+    device = {"device": "cpu-core"} if engine["device"] == "cpu" else _select_device(scenario)
     changes = {"engine": engine | {"name": "inline"}, "compute": device, "network": {"topology": "star"}}
     return override(scenario, changes | {"diagnostics": {}, "steps": max(scenario.steps, steps + 1)})
+
+
+def _select_device(scenario: Scenario) -> dict[str, Any]:
+    """Return the scenario's device, for which the profile will be valid, without its other compute settings."""
+    return scenario.compute.model_dump(include={"device", "peak_flops", "peak_memory"}, exclude_defaults=True)
 
 
 def match_job_schedule(scenario: Scenario) -> dict[str, Any]:

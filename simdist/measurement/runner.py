@@ -105,7 +105,7 @@ def measure(load: MethodLoader, out: Path | None, periods: int, *, profile_only:
         cause = str(error).strip().rpartition("\n")[2] or type(error).__name__
         raise RunError(f"the job failed at {label}: {cause}\n{out} has the traceback and earlier results") from error
     finally:
-        settings = read_network_file(out)
+        settings = read_network_file(out, keeps_backend=True)
         with edit_result(out) as result:
             measured = {label: entry for label, entry in result["methods"].items() if "measured" in entry}
             for label, entry in measured.items():

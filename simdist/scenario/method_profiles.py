@@ -63,7 +63,7 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
     """Return ``model`` with the times of the method in ``file`` that is closest to ``timed``, and warn if they differ.
 
     Raises:
-        InputError: if no method has the same passes.
+        InputError: if no method has the same passes, or they ran on another device.
     """
     own = dict(find_work(timed))
     candidates = [
@@ -76,10 +76,10 @@ def apply_profile(model: ComputeModel, file: ProfileFile, timed: HasTimingConfig
             "batch. Measure these with `simdist measure --profile-only`, or --set compute.profile=null"
         )
     if other_device := _describe_other_device(closest.scenario, timed.compute):
-        warnings.warn(
-            f"compute.profile: measured {other_device}, so the compute times are not those of {timed.compute.device}; "
-            "--set compute.profile=null estimates them",
-            stacklevel=1,
+        raise InputError(
+            f"compute.profile: {file.path} was measured {other_device}, but the simulated device is "
+            f"{timed.compute.device}; expected the same device. Set compute.device, or --set compute.profile=null to "
+            "estimate the compute times"
         )
     seconds = closest.seconds
     if differences := optimizer or [*method, *layout][:3]:
@@ -97,7 +97,7 @@ def _describe_other_device(measured: Mapping[str, Any], compute: ComputeSettings
     settings = flatten_config(measured)
     is_gpu = bool(compute.sheet.kernels)
     if settings.get("engine.device") == "cpu":
-        return "on a CPU" if is_gpu else ""
+        return "on a CPU (cpu-core)" if is_gpu else ""
     stated = settings.get("compute.device")
     return "" if stated == compute.device else f"on a GPU, for compute.device={stated}"
 

@@ -11,18 +11,23 @@ from typing import Any
 from simdist.errors import InputError
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
+from simdist.scenario.overrides import DEVICE_BACKEND
 
 _IMPORT_PATH = re.compile(r":[A-Za-z_]")
 
 
-def read_network_file(path: str | os.PathLike[str], replaced: Iterable[str] = ()) -> dict[str, Any]:
+def read_network_file(
+    path: str | os.PathLike[str], replaced: Iterable[str] = (), *, keeps_backend: bool = False
+) -> dict[str, Any]:
     """Return the ``network`` section of a YAML file as dotted overrides, such as ``{"network.bandwidth": "1Gbit/s"}``.
 
-    A file of ``simdist measure`` also becomes the ``compute.profile``.
+    A file of ``simdist measure`` also becomes the ``compute.profile``. If CPUs measured it, GPUs get its links but not
+    gloo's collectives.
 
     Args:
         path: the file. Paths inside it are relative to the working directory, as with ``--set``.
         replaced: dotted keys that the caller sets or varies itself. The file's values for them are left out.
+        keeps_backend: whether the collectives are those of the measured job on any device.
 
     Raises:
         InputError: if the file is unreadable, has another section or no settings, or names code to import.
@@ -46,6 +51,8 @@ def read_network_file(path: str | os.PathLike[str], replaced: Iterable[str] = ()
                 f"built-in name. If you trust the code, move the key to --set network.{key}=..."
             )
     settings = {f"network.{key}": value for key, value in data["network"].items()} | profile
+    if profile and not keeps_backend and settings.get("network.collectives") == "gloo":
+        settings["network.collectives"] = DEVICE_BACKEND
     prefixes = tuple(f"{key}." for key in replaced)
     return {key: value for key, value in settings.items() if not f"{key}.".startswith(prefixes)}
 

@@ -90,6 +90,9 @@ INTRA_SERVER_KEYS = {
     },
 }
 
+#: The override of ``network.collectives`` that selects PyTorch's backend for the device: NCCL on GPUs, and else gloo.
+DEVICE_BACKEND = "backend"
+
 
 def override(scenario: S, changes: Mapping[str, Any]) -> S:
     """Return a copy of a scenario with overrides such as ``{"optimizer.lr": 0.01}`` applied.
@@ -101,6 +104,9 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     """
     if not changes:
         return scenario
+    if changes.get("network.collectives") == DEVICE_BACKEND:
+        changed = override(scenario, {**changes, "network.collectives": "gloo"})
+        return override(changed, {"network.collectives": "nccl"}) if changed.compute.sheet.kernels else changed
     indexed = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
     # Apply list indices last: the list may be a default of a class that another key selects.
     if 0 < len(indexed) < len(changes):

@@ -1,6 +1,7 @@
 """A measurement applies only to the passes, the device, the backend and the links that it measured."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
@@ -8,11 +9,12 @@ import simdist
 from simdist.commands.options import prepend_network
 from simdist.errors import InputError, RunError
 from simdist.measurement import ranks, runner
+from simdist.measurement.methods import prepare_scenario
 from simdist.measurement.result_file import write_result
 from simdist.runs.builders import load_task
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.timing_builders import build_compute, review_backend
-from simdist.scenario.overrides import override
+from simdist.scenario.overrides import override, parse_set
 from tests.measurement.jobs import scenario
 from tests.runs.resumed_runs import call
 
@@ -45,18 +47,45 @@ def test_a_profile_of_other_flops_is_refused(tmp_path, factor):
         ("cuda", "a100", "cpu-core", True),
     ],
 )
-def test_a_profile_warns_on_another_device(tmp_path, recwarn, engine, measured, simulated, is_other):
+def test_a_profile_is_rejected_on_another_device(tmp_path, engine, measured, simulated, is_other):
     profiled = apply_file(tmp_path, override(scenario(), {"engine.device": engine, "compute.device": measured}))
-    build_compute(override(profiled, {"compute.device": simulated, "compute.profile": profiled.compute.profile}))
-    assert [simulated in str(one.message) for one in recwarn] == [True] * is_other
+    timed = override(profiled, {"compute.device": simulated, "compute.profile": profiled.compute.profile})
+    with pytest.raises(InputError, match=f"simulated device is {simulated}") if is_other else nullcontext():
+        assert build_compute(timed).profile["backward", None] == 2
+
+
+@pytest.mark.parametrize(
+    "compute", [{"device": "a100"}, {"device": "custom-gpu", "peak_flops": 1e14, "peak_memory": 1e12}]
+)
+def test_a_job_on_gpus_is_predicted_with_its_own_profile(tmp_path, compute):
+    measured = override(scenario(), {"engine.device": "cuda", "compute": compute})
+    profile = {"compute.profile": apply_file(tmp_path, measured).compute.profile}
+    assert build_compute(override(prepare_scenario(measured), profile)).profile["backward", None] == 2
+
+
+@pytest.mark.parametrize(
+    ("is_measured", "given", "expected"),
+    [
+        (True, [], "gloo"),
+        (True, ["compute.device=h100"], "nccl"),
+        (True, ["compute.device=h100", "network.collectives=gloo"], "gloo"),
+        (False, ["compute.device=h100"], "gloo"),
+    ],
+)
+def test_a_link_that_cpus_measured_leaves_gpus_their_backend(tmp_path, is_measured, given, expected):
+    measured = {"machine": {}, "methods": {}} if is_measured else {}
+    write_result(tmp_path / "file.yaml", {"network": {"collectives": "gloo", "bandwidth": 1e8}, **measured})
+    changes = parse_set(prepend_network(tmp_path / "file.yaml", ["compute.profile=null", *given]))
+    network = override(override(scenario(), {"compute.device": "cpu-core"}), changes).network
+    assert (network.collectives, network.bandwidth) == (expected, 1e8)
 
 
 @pytest.mark.parametrize(
     ("collectives", "device", "shards", "notes"),
     [
-        ("gloo(apart=0s)", "h100", 2, 1),
-        ("gloo", "cpu-core", 2, 0),
-        ("gloo", "h100", 1, 0),
+        ("gloo", "h100", 2, 0),
+        ("nccl(gpu=a100)", "cpu-core", 2, 0),
+        ("nccl(gpu=a100)", "h100", 1, 0),
         ("nccl", "a100", 2, 0),
         ("nccl(gpu=a100)", "a100", 2, 0),
         ("nccl(gpu=a100)", "h100", 2, 1),
@@ -72,7 +101,7 @@ def test_the_collectives_of_another_device_are_named(collectives, device, shards
 def test_a_bandwidth_that_no_message_crosses_is_named(call, tmp_path, site_size, is_crossed):
     network = {"topology": "sites", "site_size": site_size}
     run = simdist.run(override(scenario(), {"mesh.shards": 2, "network": network}), tmp_path / "run", progress=False)
-    changes = {"network.bandwidth": [1e8], "network.collectives": ["gloo"], "compute.device": ["h100"]}
+    changes = {"network.bandwidth": [1e8], "network.collectives": ["nccl(gpu=a100)"], "compute.device": ["h100"]}
     retimed = retime_run(run.folder, changes).notes
     options = [f"--set={key}={value}" for key, [value] in changes.items()]
     planned = json.loads(call("plan", run.folder, *options, "--json")[1])["notes"]
