@@ -91,9 +91,13 @@ def _add_gpu_defaults(scenario: Scenario, given: set[str]) -> Scenario:
     if not POLICY_KEYS & given and scenario.overlap.policy == "none" and schedule.timeless:
         changes["overlap"] = DEFAULT_SCENARIO["overlap"]
         changes |= select_schedule(scenario, given)
-    if scenario.computes_in == "float32" and scenario.precision.param_dtype is None and "wire.params" not in given:
+    if (
+        scenario.computes_in == "float32"
+        and scenario.precision.param_dtype is None
+        and "precision.param_dtype" not in given
+    ):
         changes["precision.output_dtype"] = scenario.precision.output_dtype or "float32"
-        if scenario.wire.params is None and not schedule.sends_models:
+        if scenario.wire.params is None and "wire.params" not in given and not schedule.sends_models:
             changes["wire.params"] = "bf16"
         elif "precision" in schedule.trains:
             changes["precision.param_dtype"] = "bfloat16"

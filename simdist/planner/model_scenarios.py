@@ -98,20 +98,23 @@ def build_plan_scenarios(
 def _add_model_defaults(scenario: Scenario, given: Collection[str]) -> Scenario:
     """Return a bare model's scenario with the overlap and precision that suit its network and GPUs."""
     scenario = override(scenario, select_schedule(scenario, given))
-    has_precision = {"wire", "wire.params", "precision", "precision.param_dtype"} & set(given)
-    return scenario if has_precision else _select_mixed_precision(scenario)
+    has_precision = "precision.param_dtype" in given or scenario.precision.param_dtype is not None
+    return scenario if has_precision else _select_mixed_precision(scenario, given)
 
 
-def _select_mixed_precision(scenario: Scenario) -> Scenario:
-    """Return a bare model's scenario with passes in bfloat16, or in float16 if a GPU has only that."""
+def _select_mixed_precision(scenario: Scenario, given: Collection[str]) -> Scenario:
+    """Return a bare model's scenario with passes in bfloat16, or in float16 if a GPU has only that, under any codec."""
     compute = scenario.compute
     peaks = [own.sheet.peaks for own in map(compute.resolve_group, compute.groups)] or [compute.sheet.peaks]
     dtype = "float16" if any("float16" in one and "bfloat16" not in one for one in peaks) else "bfloat16"
-    if dtype == "float16":
+    if dtype == "float16" and not {"wire", "wire.params"} & set(given):
         scenario = override(scenario, {"wire.params": "fp16"})
-    # Some schedules use wire.params only to encode messages.
-    is_unset = scenario.computes_in != dtype and "precision" in scenario.schedule.trains
-    return override(scenario, {"precision.param_dtype": dtype}) if is_unset else scenario
+    if scenario.computes_in == dtype or "precision" not in scenario.schedule.trains:
+        return scenario
+    changes = {"precision.param_dtype": dtype}
+    if scenario.wire.grads is None and scenario.precision.reduce_dtype is None:  # gradients would follow the passes
+        changes["precision.reduce_dtype"] = scenario.dtype
+    return override(scenario, changes)
 
 
 def vary_scenario(base: Scenario, changes: Mapping[str, Any]) -> Scenario:
