@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from simdist.errors import InputError, join_first
 from simdist.network import Topology
 from simdist.network.route_latency import count_latencies
+from simdist.network.traces.replay import find_replaced_links
 from simdist.scenario.overrides import S
 from simdist.settings import AbsolutePath
 from simdist.settings.units import Rate, Seconds, format_rate, format_time
@@ -79,8 +80,6 @@ def describe_links(network: Topology, workers: int, keys: Sequence[str], rate: f
     Args:
         rate: the rate that is meant, in bit/s, if the settings have one for each direction or site.
     """
-    if network.trace is not None:  # it may replace the rate of any link
-        return f"topology {network.topology} with network.trace"
     if keys == ["speed"]:
         return f"topology {network.topology}"
     if rate is None:
@@ -145,7 +144,16 @@ def _contains_marker(annotation: Any, markers: tuple[Any, ...]) -> bool:
 
 def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float]) -> bool:
     """Return whether setting ``network.bandwidth`` to any rate in ``others`` (bit/s) changes some link's rate."""
-    return _changes_links(network, workers, "bandwidth", others)
+    if network.trace is None:
+        return _changes_links(network, workers, "bandwidth", others)
+
+    def read_untraced_rates(bandwidth: float) -> list[float]:
+        built = network.model_copy(update={"bandwidth": bandwidth, "trace": None}).network(workers)
+        replaced = find_replaced_links(network.trace, built.links)
+        return [rate for link, rate in enumerate(built.capacities.tolist()) if link not in replaced]
+
+    own = read_untraced_rates(network.bandwidth)
+    return any(read_untraced_rates(rate) != own for rate in others)
 
 
 def _changes_links(network: Topology, workers: int, key: str, values: Iterable[float]) -> bool:

@@ -11,13 +11,18 @@ from typing import Any
 import pytest
 
 from simdist.commands.cli import app
-from simdist.network import RailOptimised, Star, Topology, TwoLevel, Wan
+from simdist.network import RailOptimised, Sites, Star, Topology, TwoLevel, Wan
 from simdist.reports.compare.comparison import compare
 from simdist.reports.figures.comparison import draw_all
 from simdist.reports.simulation.required_bandwidth import tabulate_utilization
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
-from simdist.scenario.link_rates import explain_bandwidth_plateaus, find_missing_units, get_other_rate_settings
+from simdist.scenario.link_rates import (
+    depends_on_bandwidth,
+    explain_bandwidth_plateaus,
+    find_missing_units,
+    get_other_rate_settings,
+)
 from simdist.scenario.loading import override
 from simdist.settings.units import parse_rate
 from simdist.storage.run_reader import find_runs
@@ -129,6 +134,9 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
     (tmp_path / "trace.csv").write_text(TRACE)
     folder = recorded(tmp_path / "run", Sample(Star(trace={"path": str(tmp_path / "trace.csv")}), 4))
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
+    assert status == 2
+    assert "the rates come from network.trace" in said
+    status, said = retimed(capsys, folder, "--over=network.speed=1,2")
     assert status == 0
     assert "the links of topology star with network.trace" in said
     table = tabulate_utilization(find_runs([folder])).tables()[0]
@@ -235,3 +243,25 @@ def test_equal_and_longer_times_at_a_higher_bandwidth_are_noted() -> None:
         )
         assert re.match("Slower .*network.bandwidth=1Gbit/s to 10Gbit/s: ", line)
         assert why in line
+
+
+@pytest.mark.parametrize(
+    ("text", "link", "depends"),
+    [(TRACE, "*", False), (TRACE, "*wan*", False), (TRACE, "*->wan", True), ("seconds,factor\n0,0.5\n", "*", True)],
+)
+def test_the_bandwidth_matters_unless_a_trace_replaces_all_its_links(tmp_path, text, link, depends):
+    (tmp_path / "trace.csv").write_text(text)
+    network = Sites(site_size=2, trace={"path": str(tmp_path / "trace.csv"), "link": link})
+    assert depends_on_bandwidth(network, 4, [1e6]) == depends
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [(TRACE, "topology sites"), ("seconds,factor\n0,0.5\n", "network.bandwidth=1Mbit/s")],
+    ids=["rates", "factors"],
+)
+def test_the_links_of_a_trace_are_one_bottleneck(tmp_path, capsys, text, named):
+    (tmp_path / "trace.csv").write_text(text)
+    network = Sites(site_size=1, bandwidth=1e6, trace={"path": str(tmp_path / "trace.csv"), "link": "*"})
+    _, said = retimed(capsys, recorded(tmp_path / "run", Sample(network, 2)), "--over=network.speed=0.01")
+    assert re.search(rf"the links of {named} with network.trace, (9\d|100)% of the step\.", said)

@@ -30,6 +30,14 @@ def build_trace_variation(trace: BandwidthTrace, links: Sequence[str], bandwidth
     return _TraceVariation(trace.path, read_trace_file(trace), links, bandwidths)
 
 
+def find_replaced_links(trace: BandwidthTrace | None, links: Sequence[str]) -> frozenset[int]:
+    """Return the indices of the links whose rates a trace replaces. A trace of factors replaces none."""
+    if trace is None:
+        return frozenset()
+    patterns = (one.link for one in read_trace_file(trace).series if one.absolute)
+    return frozenset(index for pattern in patterns for index in match_links(pattern, links, trace.path))
+
+
 class _TraceVariation(Variation):
     def __init__(self, path: str, recording: ParsedTrace, links: Sequence[str], bandwidths: Floats) -> None:
         series, self._period = recording.series, recording.period

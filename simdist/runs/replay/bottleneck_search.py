@@ -28,6 +28,7 @@ from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
 from simdist.network.topology import Topology
+from simdist.network.traces.replay import find_replaced_links
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.recording import WORK_BUDGET, RecordedSteps, Replay, Sample
@@ -183,6 +184,7 @@ class _Search:
         self._all_links = frozenset(range(len(self._network.links)))
         self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
         self._indices: dict[str, frozenset[int]] = {}
+        self._traced = find_replaced_links(self._topology.trace, self._network.links)
         self._sizes: dict[frozenset[int], Counter[tuple[str, str, str]]] = {}
         self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
         self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])
@@ -222,7 +224,8 @@ class _Search:
         sizes = self._count_bytes(named.indices)
         steps = int(self._weights.sum())
         traffic = list_largest_traffic(sizes, steps, self._finder.largest_parameters)
-        text = named.text + " with network.outages" * (bool(self._topology.outages) and not self._finder.is_cycle)
+        text = named.text + " with network.trace" * (self._topology.trace is not None and not self._traced)
+        text += " with network.outages" * (bool(self._topology.outages) and not self._finder.is_cycle)
         has_buffers = self._has_buffers and limit == "window"
         size = sizes.total() / steps
         found = Bottleneck(limit, named.key, size, traffic, named.rate, text, shares, latency, has_buffers)
@@ -359,11 +362,22 @@ class _Search:
         return (key for key in (*list_rate_keys(self._topology), "speed") if self._count_bytes(self._get_links(key)))
 
     def _get_links(self, key: str) -> frozenset[int]:
+        """Return the links that a setting stands for. All links with the rates of a trace count as one setting's."""
+        own = self._find_nominal_links(key)
+        return own | self._traced if key == self._traced_key else own - self._traced
+
+    def _find_nominal_links(self, key: str) -> frozenset[int]:
         if key == "speed":
-            return self._all_links.difference(*map(self._get_links, list_rate_keys(self._topology)))
+            return self._all_links.difference(*map(self._find_nominal_links, list_rate_keys(self._topology)))
         if key not in self._indices:
             self._indices[key] = find_links(self._topology, self._network, key)
         return self._indices[key]
+
+    @cached_property
+    def _traced_key(self) -> str | None:
+        """The slowest setting of which a trace replaces a rate; None without such a trace."""
+        keys = (*list_rate_keys(self._topology), "speed") if self._traced else ()
+        return next((key for key in keys if self._find_nominal_links(key) & self._traced), None)
 
     def _count_bytes(self, links: frozenset[int]) -> Counter[tuple[str, str, str]]:
         """Return the bytes that cross any of the links, by (tensor, purpose, axis)."""
@@ -379,10 +393,14 @@ class _Search:
     def _name_links(self, key: str) -> _NamedLinks:
         """Return all links of a setting."""
         text = describe_links(self._topology, self._conditions.workers, [key], None)
+        if key == self._traced_key:
+            text = f"topology {self._topology.topology} with network.trace"
         return _NamedLinks(self._get_links(key), key, None, text)
 
     def _iter_links_by_rate(self, key: str) -> Iterator[_NamedLinks]:
         """Yield the parts of a setting's links that differ in their rates, the slowest first."""
+        if key == self._traced_key:
+            return
         workers = self._conditions.workers
         by_rate = list_main_rates(self._topology, workers, key)
         if by_rate and not (list(by_rate.values()) == [[key]] and isinstance(getattr(self._topology, key), float)):
