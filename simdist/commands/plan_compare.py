@@ -23,7 +23,6 @@ from simdist.commands.plan_summary import (
     describe_memory,
     describe_shortfall,
     describe_time,
-    describe_unfused_loss,
     describe_unhelpful_sites,
     format_options,
     name_sites,
@@ -311,11 +310,10 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         lines.append(f"  {options}")
     if best is distributed and best.plan.utilisation < _MIN_USEFUL_UTILIZATION:
         lines.append("  This plan is impractical, because the GPUs mostly wait. Try larger GPUs or a smaller model.")
-    unfused = describe_unfused_loss(distributed.plan)
-    if (memory := distributed.plan.memory).device and (unfused or memory.verdict != "fits"):
+    if (memory := distributed.plan.memory).device and memory.verdict != "fits":
         needed = describe_memory(distributed.plan, memory.reserved(), memory.device)
         lines.append(f"  Memory: {needed}; {memory.verdict}.")
-    lines += [f"  {line}" for line in (*unfused, *describe_batch_split(distributed.plan))]
+    lines += [f"  {line}" for line in describe_batch_split(distributed.plan)]
     if alone is not None:
         lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens, names))
     elif ONE_SITE in ranking.left_out:

@@ -9,7 +9,6 @@ from typing import Any
 
 from simdist.communication.ledger import describe_padding_share
 from simdist.planner.core import RunEstimate
-from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.remedies import Remedy
 from simdist.planner.site_selection import SubsetPlan
@@ -49,12 +48,10 @@ def summarize_plan(
         if fit is not None and fit.plan is not None:
             lines.append(f"It fits in {round_size(fit.needed)} with {format_options(fit.settings)}:")
             lines.append(f"  {describe_time(fit.plan, tokens)}; {fit.plan.memory.verdict}.")
-            lines += [f"  {line}" for line in describe_unfused_loss(fit.plan)]
         elif fit is not None:
             lines += [*describe_shortfall(plan, fit), *describe_rejections(fit.rejected)]
         return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
     lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
-    lines += describe_unfused_loss(plan)
     lines += describe_factor_padding(plan)
     if remedy is not None:
         change = format_options(remedy.settings)
@@ -70,15 +67,6 @@ def describe_memory(plan: RunEstimate, needed: float, available: float | None) -
     """Describe the bytes that a worker needs, and those of its device."""
     device = plan.scenario.compute.find_device(available)
     return f"{round_size(needed)} per GPU" + (f" ({device}: {round_size(available)})" if available else "")
-
-
-def describe_unfused_loss(plan: RunEstimate) -> list[str]:
-    """Return a warning if a plan's room in memory rests on the assumption that the loss is fused."""
-    needed = plan.unfused_loss_bytes
-    available = plan.memory.device
-    if not needed or not available or SAFETY_MARGIN * needed <= available or needed < 1.05 * plan.memory.reserved():
-        return []
-    return [f"This assumes a fused loss. With PyTorch's cross-entropy on fp32 logits, it needs {round_size(needed)}."]
 
 
 def describe_factor_padding(plan: RunEstimate) -> list[str]:

@@ -26,7 +26,7 @@ from simdist.planner.dry_runs import build_meta_task as build_meta_task
 from simdist.planner.dry_runs import build_planned_job as build_planned_job
 from simdist.planner.dry_runs import is_built_in_decoder
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
-from simdist.planner.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
+from simdist.planner.memory import PeakMemory, estimate_job_memory
 from simdist.planner.sample_notes import list_sample_notes
 from simdist.planner.step_range import estimate_step_range
 from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
@@ -116,7 +116,6 @@ class RunEstimate:
             there are none.
         largest_parameters: by FSDP unit, the names of the parameters with at least 5 % of its elements.
         held: bytes that persist between steps, by category, for each worker or for one that stands for all.
-        unfused_loss_bytes: the memory that a worker reserves if its loss is not fused; None if that is assumed anyway.
         startup: the steps before the estimated ones; None if the run begins with those.
 
     The ledger, the times of single steps and the figures derived from them are computed when they are first read.
@@ -137,7 +136,6 @@ class RunEstimate:
     bottleneck_bytes_per_step: LazyField[float | None] = LazyField(None)
     largest_parameters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     held: Sequence[Mapping[str, float]] = ()
-    unfused_loss_bytes: LazyField[float | None] = LazyField(None)
     startup: LazyField[Startup | None] = LazyField(None)
 
     def __repr__(self) -> str:
@@ -319,7 +317,7 @@ class RunEstimate:
                 {"purpose": purpose, "axis": axis, "bytes_per_worker": size, "bytes_total": size * workers}
                 for (purpose, axis), size in self.sent.items()
             ],
-            "memory": {**self.memory.to_dict(), "unfused_loss_reserved_bytes": self.unfused_loss_bytes},
+            "memory": self.memory.to_dict(),
             "ledger_sha256": self.ledger.sha256(),
         }
 
@@ -352,10 +350,8 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     ops = estimates.all_ops
     measure = simulators.get_footprints(task)
     stage, memory = estimate_job_memory(scenario, measure, job, held, ops)
-    unfused = Deferred(lambda: estimate_unfused_loss_bytes(scenario, measure, job, held, ops))
     if not is_built_in_decoder(scenario):  # measure everything now, because a user's model may change after the plan
         len(memory.moments)
-        unfused.get()
     if job.stages:
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
@@ -384,7 +380,6 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         bottleneck_bytes_per_step=Deferred(lambda: _count_slow_link_bytes(scenario, replayed)),
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
         held=held,
-        unfused_loss_bytes=unfused,
         startup=Deferred(lambda: _simulate_startup(startup, scenario, simulators)) if startup else None,
     )
     return replace_lazily(

@@ -25,7 +25,6 @@ from simdist.planner.memory_fit import (
     Rejections,
     change_plan,
     describe_fit,
-    fits_unfused_loss,
     has_room,
     plan_in_memory,
     probe_memory,
@@ -77,10 +76,6 @@ class LayoutSearch:
         self._has_shares = any(group.batch_share < 1 for group in scenario.compute.groups)
         self.rejections = Rejections()
         self._simulators = simulators
-        # A few percent of speed must not make a working layout depend on the guess that the loss is fused.
-        is_named = "compute.software" in given or _is_changed(scenario, "compute.software")
-        is_guessed = scenario.compute.fuses_loss and not is_named
-        self._any_loss = is_guessed and fits_unfused_loss(probe_memory(scenario, simulators), simulators)
         self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
         self._started: dict[str, Callable[[], _ScoredLayouts]] = {}
 
@@ -114,9 +109,9 @@ class LayoutSearch:
                 # A dry run of one step finds most layouts that lack memory, and costs far less than a whole period.
                 is_screened = settings and not has_refitted and changed.steps > 1
                 probe = probe_memory(override(changed, {"steps": 1}) if is_screened else changed, self._simulators)
-                if is_screened and self._has_room(probe):
+                if is_screened and has_room(probe.memory, SAFETY_MARGIN):
                     probe = probe_memory(changed, self._simulators)
-                if self._has_room(probe) if settings else probe.memory.fits():
+                if has_room(probe.memory, SAFETY_MARGIN) if settings else probe.memory.fits():
                     estimate = plan(probe.scenario, self._simulators)
                     return estimate, describe_fit(settings, estimate)
                 if not has_refitted:
@@ -126,10 +121,6 @@ class LayoutSearch:
                     pending += _score_layouts(self._time_mesh(replica, mesh, math.inf, probe))
                     pending.sort(key=lambda scored: scored[0])
         return self.plan_fastest(scenario)
-
-    def _has_room(self, probe: MemoryProbe) -> bool:
-        fits_loss = not self._any_loss or fits_unfused_loss(probe, self._simulators)
-        return fits_loss and has_room(probe.memory, SAFETY_MARGIN)
 
     def _rank_once(self, scenario: Scenario) -> list[MemoryFit]:
         known = next((fits for other, fits in self._searched if other == scenario), None)
@@ -212,8 +203,6 @@ class LayoutSearch:
                     too_slow.append(layout)
                     continue
                 if not has_room(memory, SAFETY_MARGIN, mode):
-                    continue
-                if self._any_loss and not fits_unfused_loss(probe._replace(scenario=changed), self._simulators, mode):
                     continue
                 if (fit := estimator.plan(layout)).plan:
                     # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.

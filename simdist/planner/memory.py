@@ -247,16 +247,6 @@ def count_added_groups(scenario: Scenario) -> int:
     return between_replicas + (2 if scenario.mesh.shards > 1 else 0)
 
 
-def estimate_unfused_loss_bytes(
-    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
-) -> float | None:
-    """Return the reserved bytes with PyTorch's own cross-entropy, or None if the scenario already assumes it."""
-    if not scenario.compute.fuses_loss or scenario.compute.loss_chunks > 1:
-        return None
-    eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
-    return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
-
-
 def _measure_for(
     scenario: Scenario, measure: FootprintFn, dtype: torch.dtype, mode: Checkpointing
 ) -> Sequence[Footprint] | None:

@@ -295,16 +295,6 @@ def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = Non
     return not memory.device or margin * memory.reserved(mode) <= memory.device
 
 
-def fits_unfused_loss(probe: MemoryProbe, simulators: SimulatorCache, mode: Checkpointing | None = None) -> bool:
-    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy, in its own or another mode."""
-    compute = probe.scenario.compute.model_copy(update={"software": "eager"})
-    eager = probe.scenario.model_copy(update={"compute": compute})
-    task = simulators.get_task(probe.scenario)
-    job = build_planned_job(probe.scenario, task, network_built=True)
-    _, memory = estimate_job_memory(eager, simulators.get_footprints(task), job, probe.held, probe.ops)
-    return memory.fits(mode)
-
-
 def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:
     """Apply overrides to a planned scenario. Its steps change only if its period does."""
     changed = override(scenario, settings)

@@ -5,7 +5,6 @@ import json
 import pytest
 
 import simdist
-from simdist.commands.plan_summary import summarize_plan
 from simdist.errors import InputError
 from simdist.planner import candidates
 from simdist.planner.crossover import find_crossover
@@ -76,9 +75,8 @@ def test_float8_is_faster_only_where_the_device_has_it():
 
 
 def test_a_fused_loss_keeps_no_float32_logits():
-    eager, fused, legacy = (plan({"compute.software": name}).memory.in_use() for name in ("eager", "fused", None))
+    eager, fused = (plan({"compute.software": name}).memory.in_use() for name in ("eager", "fused"))
     logits = 4 * 2048 * 128256
-    assert fused == legacy
     assert eager - fused == pytest.approx(10 * logits, rel=0.1)
 
 
@@ -171,15 +169,18 @@ def test_a_launch_stores_the_scale_of_its_measured_step(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("memory", "software", "warns"), [(30, "fused", True), (80, "fused", False), (40, "eager", False)]
+    ("changes", "fits"),
+    [
+        ({}, False),
+        ({"compute.mfu": 0.4}, False),
+        ({"compute.software": "eager"}, False),
+        ({"compute.software": "fused"}, True),
+        ({"compute.loss_chunks": 8}, True),
+    ],
+    ids=str,
 )
-def test_a_plan_says_if_it_fits_only_with_a_fused_loss(memory, software, warns):
-    changes = {"workload.batch": 8, "compute.memory": f"{memory}GB"}
-    estimate = plan(changes | {"compute.software": software})
-    unfused = plan(changes | {"compute.software": "eager"}).memory.reserved()
-    assert estimate.memory.fits()
-    assert estimate.unfused_loss_bytes == (unfused if software == "fused" else None)
-    assert any("fused loss" in line for line in summarize_plan(estimate, None, None)) == warns
+def test_a_plan_relies_on_a_fused_loss_only_if_it_is_named(changes, fits):
+    assert plan({"workload.batch": 8, "compute.memory": "30GB", **changes}).memory.fits() == fits
 
 
 def test_the_logits_of_the_loss_are_counted_apart():

@@ -129,14 +129,6 @@ def test_a_search_that_was_started_ahead_gives_the_same_layout_and_is_not_repeat
     assert fit.settings == expected.settings != {}
 
 
-def test_a_layout_relies_on_a_fused_loss_only_if_the_software_is_named():
-    settings = {"workload.vocabulary": 2**17, "workload.context": 2048, "accumulate": 4, "compute.memory": "15GB"}
-    scenario = build_scenario(settings, gpus=1)
-    guessed, _ = search(scenario)
-    named, _ = search(scenario, ["compute.software"])
-    assert guessed.unfused_loss_bytes <= 15e9 < named.unfused_loss_bytes
-
-
 def test_the_search_keeps_what_the_user_has_set():
     slow = {"workload.context": 512, "network.server_bandwidth": "50Gbit/s", "activation_checkpointing": "full"}
     scenario = build_scenario(slow)

@@ -77,7 +77,7 @@ def summary(errors: Sequence[float]) -> str:
 
 def memory(found: Found) -> Iterator[Sequence[str]]:
     """Yield published and planned memory of one GPU."""
-    yield "run", "published", "fused loss (default)", "unfused loss"
+    yield "run", "published", "fused loss", "unfused loss"
     for table, priced in found:
         for one in priced:
             if one.memory is not None:

@@ -155,12 +155,12 @@ def published_seconds(table: Table, run: Run, work: float) -> float:
 
 
 def memory(run: Run, planned: RunEstimate, cache: SimulatorCache) -> tuple[float, float, float] | None:
-    """Return the GiB per GPU as published, and as planned by default and for eager code; None if not published."""
+    """Return the GiB per GPU as published, and as planned with a fused and an unfused loss; None if not published."""
     published = run.memory or run.reserved
     if published is None:
         return None
-    eager = plan(override(planned.scenario, {"compute.software": "eager"}), cache)
-    fused, unfused = (one.memory.in_use() if run.memory else one.memory.reserved() for one in (planned, eager))
+    plans = (plan(override(planned.scenario, {"compute.software": name}), cache) for name in ("fused", "eager"))
+    fused, unfused = (one.memory.in_use() if run.memory else one.memory.reserved() for one in plans)
     return published, fused / GIB, unfused / GIB
 
 

@@ -57,8 +57,8 @@ class Software(NamedTuple):
 ATTENTION_KERNELS: Mapping[AttentionKernel, float] = {"flash1": 1.69, "flash2": 1.02, "tuned": 0.85}
 _FUSED: dict[str, Any] = {"fuses_loss": True, "compiles": True, "logit_accesses": 1.0}
 SOFTWARE: Mapping[SoftwareName, Software] = {
-    # Fitted to all sources, whatever their software and attention kernel.
-    "unknown": Software(1.26, 1.28, 2.98, 1.08, 109e-6, split_host_seconds=181e-6, **_FUSED),
+    # Fitted to all sources, whatever their software and attention kernel. A plan must fit with PyTorch's own loss.
+    "unknown": Software(1.26, 1.28, 2.98, 1.08, 109e-6, split_host_seconds=181e-6, compiles=True, logit_accesses=1.0),
     # Eager and fused code call the same matmul kernels.
     "eager": Software(1.13, ATTENTION_KERNELS["flash2"], 9.07, 2.42, 287e-6),
     "fused": Software(1.13, ATTENTION_KERNELS["flash2"], 2.56, 2.56, 80e-6, split_host_seconds=181e-6, **_FUSED),

@@ -137,8 +137,8 @@ class ComputeSettings(Settings):
     Attributes:
         device: a preset from ``simdist list devices``, ``custom-gpu`` for a GPU's data sheet, or ``custom``.
         software: the training code on a GPU: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels),
-            ``megatron``, or ``unknown`` for an average of all. Only ``eager`` keeps float32 copies of the logits. Null
-            uses ``mfu``.
+            ``megatron``, or ``unknown`` for an average of all. Null uses ``mfu``. Only ``fused`` and ``megatron``
+            keep no float32 copies of the logits.
         attention_kernel: the kernel of fused attention: ``flash1`` (FlashAttention-1 and its Triton port), ``flash2``
             (also PyTorch's default), or ``tuned`` for the GPU's architecture (cuDNN, FlashAttention-3). Null selects
             ``tuned`` for ``megatron``, ``flash2`` for ``eager`` and ``fused``, and an average for ``unknown``.
