@@ -49,8 +49,25 @@ def test_a_gpu_scenario_keeps_its_device_precision_and_overlap(replace):
 
 
 def test_a_toy_keeps_the_settings_that_the_user_has_chosen(replace):
-    scenario, _ = replace(Scenario(**TOY), MODEL | {"overlap.policy": "none", "wire.params": "fp32"})
+    scenario, _ = replace(Scenario(**TOY), MODEL | {"overlap.policy": "none", "precision.param_dtype": "float32"})
     assert (scenario.overlap.policy, scenario.computes_in) == ("none", "float32")
+
+
+@pytest.mark.parametrize("codec", ["int8", "fp32"])
+@pytest.mark.parametrize(
+    ("source", "changes", "dtype"),
+    [
+        (Scenario(**TOY), MODEL, "bfloat16"),
+        ("gpt2-124m", {}, "bfloat16"),
+        ("gpt2-124m", {"compute.device": "v100"}, "float16"),
+    ],
+    ids=["toy", "preset", "v100"],
+)
+@pytest.mark.parametrize("is_section", [False, True])
+def test_a_codec_for_the_gathers_changes_nothing_else(replace, source, changes, dtype, codec, is_section):
+    wire = {"wire": {"params": codec}} if is_section else {"wire.params": codec}
+    scenario, _ = replace(source, changes | wire)
+    assert (scenario.computes_in, scenario.codecs["params"], scenario.codecs["grads"]) == (dtype, codec, "fp32")
 
 
 @pytest.mark.parametrize("is_varied", [False, True])
