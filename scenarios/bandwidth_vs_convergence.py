@@ -99,7 +99,7 @@ def sweep() -> Sweep:
 def choose_folder() -> str:
     """Return ``OUT``, or a folder beside it if that holds an earlier release's demo, which has other runs."""
     file = Path(OUT, "sweep.yaml")
-    return OUT if not file.exists() or "\nat_size:" in file.read_text("utf-8") else f"{OUT}_ranks"
+    return OUT if not file.exists() or "\nat_size:\n" in file.read_text("utf-8") else f"{OUT}_ranks"
 
 
 if __name__ == "__main__":

@@ -56,7 +56,7 @@ REQUIRED = (
     "tests/timing/test_drawn_shortcuts.py::test_shortcuts_and_results_of_other_bandwidths_change_no_time",
     "tests/timing/test_drawn_shortcuts.py::test_results_of_other_latencies_change_no_time",
     "tests/reports/page/test_drawn_reports.py::test_a_report_agrees_with_retimings",
-    "tests/compat/test_padded_checkpoints.py::test_a_run_that_starts_again_without_a_checkpoint_sends_no_padding",
+    "tests/compat/test_padded_checkpoints.py::test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes",
     "tests/measurement/test_prediction_inputs.py::test_links_are_timed_within_a_host_and_between_hosts",
     "tests/measurement/test_real_jobs.py::test_a_failure_keeps_the_earlier_results",
     "tests/planner/test_ranking_baselines.py::test_the_column_of_one_site_is_explained",

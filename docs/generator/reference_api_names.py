@@ -111,6 +111,7 @@ _NAMES = {
         "PositiveFraction",
         "PositiveInt",
     ],
+    "simdist.ray.cluster": ["keep_connected"],
     "simdist.testing": ["check_method", "CheckFailed", "CheckReport"],
     "simdist.timing.overlap": ["FSDP", "Dataflow", "Overlap"],
     "simdist.tracking": ["Tracker"],

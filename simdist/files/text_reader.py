@@ -48,20 +48,20 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT, *
         data = path.read_bytes()
     except OSError as error:
         raise InputError(f"{got} ({error.strerror}); expected a {kind}") from error
-    if (format := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
-        raise InputError(f"{got}: it is not a {kind} (it is {format}); expected UTF-8 text")
-    # This applies the Unicode byte order marks. Statistical detection would misread short files, and has no ``errors``.
-    encoding = json.detect_encoding(data)
-    if encoding not in ("utf-8-sig", "utf-16", "utf-32") and b"\0" in data:
-        raise InputError(
-            f"{got}: it is not a {kind} (it contains NUL bytes); expected UTF-8 text, or UTF-16 with a byte order mark"
-        )
+    encoding = json.detect_encoding(data)  # as given by the byte order mark
+    if b"\0" in data and encoding not in ("utf-8-sig", "utf-16", "utf-32"):
+        raise _describe_other_data(data, got, kind, "it contains NUL bytes")
     try:
         text = data.decode(encoding, errors)
     except UnicodeDecodeError as error:
         line = error.object[: error.start].decode(error.encoding).count("\n") + 1
-        raise InputError(
-            f"{got}: it is not a {kind} (byte 0x{error.object[error.start]:02x} in line {line} is not valid "
-            f"{error.encoding.upper()}); expected UTF-8 text: save the file as UTF-8, not in a Windows code page"
-        ) from error
+        cause = f"byte 0x{error.object[error.start]:02x} in line {line} is not valid {error.encoding.upper()}"
+        raise _describe_other_data(data, got, kind, cause) from error
     return strip_code_fence(text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text)
+
+
+def _describe_other_data(data: bytes, got: str, kind: str, cause: str) -> InputError:
+    """Return the error for a file that is not text, which names its format if that is known."""
+    if (format := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
+        return InputError(f"{got}: it is not a {kind} (it is {format}); expected UTF-8 text")
+    return InputError(f"{got}: it is not a {kind} ({cause}); expected UTF-8 text: save the file as UTF-8")

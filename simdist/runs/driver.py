@@ -61,7 +61,7 @@ def _export(session: Session, model: FinalModel) -> dict[str, Any] | None:
         session.log(warning)
     if is_saved:
         session.extra["saved_model"] = MODEL_FOLDER
-    return None if session.hooks.on_end is None else model.load_state_dict()
+    return None if session.hooks.on_end is None else model.read_state()
 
 
 def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, int]:

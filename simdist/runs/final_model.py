@@ -62,12 +62,8 @@ class FinalModel(ABC):
         """
 
     @abstractmethod
-    def read_state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        """Return the state dict, and the tensors that the workers have stored under other names."""
-
-    def load_state_dict(self) -> dict[str, Any]:
-        """Return the state dict, in which those other names can also be looked up."""
-        return self.read_state()[0]
+    def read_state(self) -> dict[str, Any]:
+        """Return the state dict."""
 
 
 class LocalFinalModel(FinalModel):
@@ -106,9 +102,8 @@ class LocalFinalModel(FinalModel):
                 _write_weights(to_state_dict(self._task, model), folder / f"{name}.safetensors", warnings.append)
         return warnings
 
-    def read_state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        own, _ = _split_models(self.values, self._names)
-        return self._state, {name: x.cpu() for name, x in own.items() if name not in self._state}
+    def read_state(self) -> dict[str, Any]:
+        return self._state
 
 
 def export_final_model(

@@ -89,14 +89,14 @@ class _NodeJob:
     def write_model(self, folder: Path, is_complete: bool) -> list[str]:
         return self.model.write(folder, is_complete=is_complete)
 
-    def list_entries(self) -> list[list[str]]:
-        """Return the names in both results of :meth:`FinalModel.read_state`."""
+    def list_entries(self) -> list[str]:
+        """Return the names in the final model's state dict."""
         self._entries = self.model.read_state()
-        return [[*entries] for entries in self._entries]
+        return [*self._entries]
 
-    def read_entry(self, index: int, name: str) -> tuple[Any, bool]:
+    def read_entry(self, name: str) -> tuple[Any, bool]:
         """Return one of those entries, and whether it is mapped to a file to save memory."""
-        value = self._entries[index][name]
+        value = self._entries[name]
         return (value.clone(), is_mapped(value)) if isinstance(value, Tensor) else (value, False)
 
 
@@ -201,10 +201,9 @@ class _RemoteFinalModel(FinalModel):
     def write(self, folder: Path, *, is_complete: bool) -> list[str]:
         return self._node.fill(folder, _NodeJob.write_model, is_complete)
 
-    def read_state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        state, stored = self._node.call_existing(_NodeJob.list_entries)
-        return {name: self._read(0, name) for name in state}, {name: self._read(1, name) for name in stored}
+    def read_state(self) -> dict[str, Any]:
+        return {name: self._read(name) for name in self._node.call_existing(_NodeJob.list_entries)}
 
-    def _read(self, index: int, name: str) -> Any:
-        value, was_mapped = self._node.call_existing(_NodeJob.read_entry, index, name)
+    def _read(self, name: str) -> Any:
+        value, was_mapped = self._node.call_existing(_NodeJob.read_entry, name)
         return map_to_file(value) if was_mapped else value

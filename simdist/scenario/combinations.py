@@ -207,7 +207,7 @@ REQUIREMENTS = (
         features=("checkpoint.every",),
         flag="resumable",
         value=True,
-        otherwise="cannot be checkpointed, because it sets resumable or lockstep to False",
+        otherwise="cannot be checkpointed, because it sets resumable to False",
     ),
 )
 #: Features that no schedule supports together, and why. The advice is to give up the first.

@@ -21,8 +21,8 @@ def read_network_file(
 ) -> dict[str, Any]:
     """Return the ``network`` section of a YAML file as dotted overrides, such as ``{"network.bandwidth": "1Gbit/s"}``.
 
-    A file of ``simdist measure`` also becomes the ``compute.profile``. If CPUs measured it, GPUs get its links but not
-    gloo's collectives.
+    A file of ``simdist measure`` also becomes the ``compute.profile``. If CPUs measured it, GPUs get its links, but
+    neither its compute times nor gloo's collectives.
 
     Args:
         path: the file. Paths inside it are relative to the working directory, as with ``--set``.

@@ -31,6 +31,7 @@ from simdist.scenario.timing_config import NETWORK, Conditions
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings.named_config import to_plain_data
 from simdist.settings.registry import to_absolute_import_path
+from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.settings import complete_speed_settings
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ INTRA_SERVER_KEYS = {
 }
 
 #: The override of ``network.collectives`` that selects PyTorch's backend for the device: NCCL on GPUs, and else gloo.
+#: GPUs then also keep their own compute times, instead of those that CPUs had on the same links.
 DEVICE_BACKEND = "backend"
 
 
@@ -106,7 +108,11 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         return scenario
     if changes.get("network.collectives") == DEVICE_BACKEND:
         changed = override(scenario, {**changes, "network.collectives": "gloo"})
-        return override(changed, {"network.collectives": "nccl"}) if changed.compute.sheet.kernels else changed
+        if not changed.compute.sheet.kernels:
+            return changed
+        profile = changed.compute.profile
+        unmeasured = {"compute.profile": None} if profile and read_profile(profile).is_from_cpu else {}
+        return override(changed, {"network.collectives": "nccl", **unmeasured})
     indexed = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
     # Apply list indices last: the list may be a default of a class that another key selects.
     if 0 < len(indexed) < len(changes):

@@ -31,6 +31,7 @@ from simdist.storage.schemas import (
     Summary,
     damaged_file_error,
     expand_section_names,
+    has_former_times,
     is_numeric_type,
     is_scenario_edited,
     read_json,
@@ -231,6 +232,11 @@ class Run:
         return read_json(path, Environment) if retimed else self.environment
 
     @property
+    def has_former_times(self) -> bool:
+        """Whether the stored times come from another timing model than that of new simulations."""
+        return has_former_times(self.path, self.environment)
+
+    @property
     def scenario_edited(self) -> bool:
         """Whether ``scenario.yaml`` was edited after the run."""
         return is_scenario_edited(self.path, self.environment)
@@ -387,7 +393,7 @@ def align_runs(runs: Sequence[Run]) -> list[Run]:
     aligned = [*runs]
     for key in ("workload", "optimizer", "schedule", "compression"):
         sections = {
-            repr([own.get("name"), *flatten_config(own)]): own
+            repr([item if path.endswith("name") else path for path, item in flatten_config(own).items()]): own
             for run in runs
             if isinstance(own := run.scenario.get(key), Mapping)
         }

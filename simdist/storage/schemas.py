@@ -343,9 +343,10 @@ def is_scenario_edited(run: Path, environment: Mapping[str, Any]) -> bool:
     return saved_hash is not None and saved_hash != hash_scenario(read_unmigrated_yaml(run / "scenario.yaml"))
 
 
-def has_former_times(run: Path) -> bool:
+def has_former_times(run: Path, environment: Mapping[str, Any]) -> bool:
     """Return whether the stored times of a run come from another timing model than that of new simulations."""
-    environment = read_json(run / "environment.json", Environment)
+    if not environment:
+        return False
     revision = environment.get("timing_revision") or infer_timing_revision(
         environment, read_unmigrated_yaml(run / "scenario.yaml")
     )

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 import torch
-import torch.nn.functional as F
 from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 from torch import Tensor, nn
 from typing_extensions import Self
@@ -423,14 +422,6 @@ class Transformers(Workload):
         corpus.check_vocabulary(text_config.vocab_size, key)
         corpus.check_length(self.context + 1)
         return corpus
-
-
-def next_token(output: Any, targets: Tensor) -> Tensor:
-    """Return the mean cross entropy of ``output.logits`` for ``targets`` [batch, context], in nats.
-
-    This is a loss for a ``module`` workload. Unlike the model's own loss, it has no auxiliary terms.
-    """
-    return F.cross_entropy(output.logits.flatten(0, 1), targets.flatten())
 
 
 class _TokenPairs:

@@ -222,19 +222,33 @@ def store_as_format_7(folder):
 
 def test_sweep_of_a_users_subclass_is_extended_although_it_has_inherited_keys(tmp_path):
     base = Scenario.from_dict(SCENARIO | {"optimizer": Inheriting(lr=0.02, rank=4)})
-    [first] = simdist.sweep(Sweep(base=base, over={"seed": [0]}), tmp_path, progress=False)
+    [first] = simdist.sweep(Sweep(base=base, over={"seed": [0]}), out=tmp_path, progress=False)
     store_as_format_7(tmp_path)
-    simdist.sweep(Sweep(base=base, over={"seed": [0, 1]}), tmp_path, progress=False)
+    simdist.sweep(Sweep(base=base, over={"seed": [0, 1]}), out=tmp_path, progress=False)
     old, new = find_runs([tmp_path])
     assert old.summary == first.summary
     assert old.scenario | {"seed": 1} == new.scenario
     changed = Scenario.from_dict(SCENARIO | {"optimizer": Inheriting(lr=0.02, rank=4, factor_feedback=False)})
     with pytest.raises(InputError, match="factor_feedback"):
-        simdist.sweep(Sweep(base=changed, over={"seed": [0]}), tmp_path, progress=False)
+        simdist.sweep(Sweep(base=changed, over={"seed": [0]}), out=tmp_path, progress=False)
 
 
 def test_sweep_finds_its_runs_under_other_folder_names(tmp_path):
     folder = shutil.copytree(locate_fixtures(RELEASES[-1]) / "folders/sweep", tmp_path / "sweep")
     (folder / "seed=1").rename(folder / "seed=1-0a1b2c")
-    runs = simdist.sweep(str(folder), folder, progress=False)
+    runs = simdist.sweep(str(folder), out=folder, progress=False)
     assert [run.folder.name for run in runs] == ["seed=0", "seed=1-0a1b2c"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        ({"name": "lion", "betas": [0.9, 0.95], "eps": 1e-8}, "adamw"),
+        ({"name": "sgd", "betas": [0.9, 0.95], "eps": 1e-8}, "adamw"),
+        ({"name": "sgd", "momentum": 0.9}, "sgd"),
+        ({"name": "mine.py:Mine", "betas": [0.9, 0.95], "eps": 1e-8}, "mine.py:Mine"),
+    ],
+)
+def test_an_auxiliary_adamw_under_another_name_stays_adamw(stored, expected):
+    settings = {"format_version": 7, "schedule": {"outer": {"auxiliary": stored}}}
+    assert upgrade_settings(settings)["schedule"]["outer"]["auxiliary"]["name"] == expected

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 DOCUMENTED = set(re.findall(r"^### `([\w.]+)\.(\w+)`$", (ROOT / "docs/api.md").read_text("utf-8"), re.MULTILINE))
 
 #: What has gone since the latest release. The changelog has the upgrade step of each.
-REMOVED = {"fit", "ideal_owners", "saved_if_changed"}
+REMOVED = {"check_mesh", "deprecated_keys", "fit", "ideal_owners", "judged", "lockstep", "saved_if_changed"}
 
 
 def is_compatible(old, new):
@@ -48,7 +48,7 @@ def test_documented_api_of_the_latest_release_remains():
 
 def test_examples_import_documented_names():
     pages = [ROOT / "docs" / f"{name}.md" for name in ("models", "studies", "write_a_method", "extension_reference")]
-    examples = {*ROOT.glob("scenarios/*.py")} - {ROOT / "scenarios" / "one_file.py"}  # which is only for reading
+    examples = ROOT.glob("scenarios/*.py")
     for file in [*pages, *ROOT.glob("simdist/commands/method_templates/*.txt"), *examples]:
         assert not find_imports(file.read_text("utf-8")) - DOCUMENTED, file.name
 
@@ -58,5 +58,5 @@ def test_documented_names_are_package_exports():
     assert set(simdist.__all__) <= set(dir(simdist))
     for path, name in DOCUMENTED:
         module = importlib.import_module(path)
-        assert not hasattr(module, "__path__") or name in module.__all__
+        assert name in getattr(module, "__all__", [name])
         assert hasattr(module, name)

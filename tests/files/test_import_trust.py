@@ -19,6 +19,7 @@ from simdist.files.import_trust import block_bundled_imports
 from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.scenario.loading import read_data
 from simdist.settings.registry import Registry
 from simdist.storage.schemas import hash_scenario
 from tests.runs.resumed_runs import report_quickly
@@ -163,7 +164,7 @@ def test_installed_modules_are_not_imported_by_reading_either(call: Call, gift: 
 def test_check_says_what_was_not_loaded(gift: Gift, capsys: pytest.CaptureFixture[str]) -> None:
     folder = gift({"optimizer.name": "CODE", "wire.grads": "CODE(levels=3)"})
     printed = check_command(str(folder), [])
-    assert parse_yaml(printed, "a test") == parse_yaml((folder / "scenario.yaml").read_text(), "a test")
+    assert parse_yaml(printed, "a test") == read_data(str(folder))
     assert f"#   {folder / 'plots.py'}:Evil" in printed
 
 

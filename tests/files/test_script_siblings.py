@@ -1,6 +1,7 @@
 """Every later command finds a class that a script or notebook imported from its own folder."""
 
 import importlib
+import json
 import shutil
 import sys
 from types import ModuleType
@@ -117,6 +118,8 @@ def test_a_script_recognizes_the_runs_that_it_saved_by_module(folder, monkeypatc
         former.setattr(registry, "_find_script_siblings", lambda *_: {})
         [old] = sweep([0])
     assert "my_sibling:Mine" in (old.folder / "scenario.yaml").read_text()
+    environment = old.folder / "environment.json"
+    environment.write_text(json.dumps(json.loads(environment.read_text()) | {"format_version": 7}))
     shutil.copytree(old.folder, folder / "copy")
     runs = sweep([0, 1])
     assert runs[0].folder == old.folder

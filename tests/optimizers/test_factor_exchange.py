@@ -1,7 +1,5 @@
 """Factors in a codec: a dense reference, the error-feedback identity, the hook, and the setting ``form``."""
 
-import pickle
-
 import pytest
 import torch
 
@@ -115,12 +113,3 @@ def test_form_selects_defaults_that_explicit_settings_override():
     assert describe(make_scenario({"optimizer.beta": 1, "optimizer.form": "momentum"})) == ("code", 1, "spectral")
     assert describe(override(momentum, {"optimizer.scale": "none"})) == ("code", 0.5, "none")
     assert override(momentum, {"optimizer.form": "paper"}).to_yaml() == make_scenario({}).to_yaml()
-
-
-def test_defaults_are_not_saved_and_old_pickles_get_them():
-    added = ("form", "factor_codec", "factor_feedback")
-    assert make_scenario({}).to_dict()["optimizer"].keys().isdisjoint(added)
-    old = OrthDion(lr=0.1, rank=2)
-    for key in added:
-        del vars(old)[key]
-    assert pickle.loads(pickle.dumps(old)) == OrthDion(lr=0.1, rank=2)

@@ -126,7 +126,7 @@ def reduced(layout: Layout) -> Callable[[Worker], Any]:
         for unit in layout.units:
             for buffer in unit.buffers:
                 each = worker.ops.each(partial(packed, layout, buffer))
-                found |= await layout.average_buffer(buffer, await layout.scatter(buffer, each, worker), worker)
+                found |= await layout.average_buffer(buffer, await layout.scatter_flat(buffer, each, worker), worker)
         return found
 
     return ask

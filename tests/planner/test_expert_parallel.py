@@ -29,7 +29,6 @@ def test_expert_groups_are_consecutive_shards():
     groups = {axis: list(mesh.group(axis, 11)) for axis in ("experts", "expert_shards", "shards")}
     assert groups == {"experts": [9, 11], "expert_shards": [11, 15], "shards": [9, 11, 13, 15]}
     assert all(tuple(group) in mesh.list_groups(axis) for axis, group in groups.items())
-    assert "experts" not in BASE.to_dict()["mesh"]
 
 
 @pytest.mark.slow

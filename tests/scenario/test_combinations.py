@@ -172,7 +172,7 @@ def write_profile(tmp_path_factory):
 
 def test_every_feature_has_an_example_and_a_rule():
     rejected = {feature for base in BASES.values() for feature in list_unsupported(base.schedule)}
-    rejected |= {"matrix_optimizer"}  # released for the conflicts of users' schedules
+    rejected |= {"matrix_optimizer", "checkpoint.every"}  # only users' schedules reject these
     assert EXAMPLES.keys() == FEATURES.keys() == rejected.union(*EXCLUSIONS)
 
 

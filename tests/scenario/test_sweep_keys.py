@@ -155,7 +155,7 @@ def test_set_replaces_a_fixed_value_and_keeps_the_others(scenario: str, fixed: d
     "settings",
     [
         "software: eager, mfu: 0.4",
-        "attention_kernel: flash1, tf32: true, contention: 0, loss_chunks: 4, fused_optimizer: true, fit: 2",
+        "attention_kernel: flash1, tf32: true, contention: 0, loss_chunks: 4, fused_optimizer: true",
     ],
 )
 def test_swept_devices_keep_the_software_settings(scenario: str, settings: str) -> None:

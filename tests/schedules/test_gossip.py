@@ -20,8 +20,8 @@ from simdist.runs.progress import print_summary
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.schedules import DFedSAM, Gossip, SingleMerge
-from simdist.schedules.decentralized.gossip import MixingSchedule, mixing_weights
-from simdist.schedules.decentralized.graphs import mixing_matrix
+from simdist.schedules.decentralized.gossip import MixingSchedule
+from simdist.schedules.decentralized.graphs import GraphSequence, mixing_matrix
 from tests.engines.events import trained
 
 TEACHER = {"name": "teacher", "rows": 5, "columns": 4, "matrices": 2, "batch": 3}
@@ -29,6 +29,12 @@ TEACHER = {"name": "teacher", "rows": 5, "columns": 4, "matrices": 2, "batch": 3
 NONLINEAR = {"name": "digits", "hidden": 5, "depth": 0, "batch": 3, "validation_batches": 1}
 NUMBERS = 2 * 5 * 4 + 5
 GRAPHS = ["ring", "complete", "star", "exponential"]
+
+
+def mixing_weights(settings, replicas, me, step, way, seed=0):
+    """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to (``way``) in ``step``."""
+    sources, targets = GraphSequence(settings, replicas, seed).get_mixing(step // settings.every - 1)
+    return sources[me] if way == "from" else {j: sources[j][me] for j in targets[me]}
 
 
 def scenario(replicas: int = 4, shards: int = 1, steps: int = 5, **changes: Any) -> Scenario:

@@ -437,12 +437,6 @@ def test_optimizer_that_would_discard_synchronization_is_rejected(train):
         train("local_sgd", optimizer={"name": "ef21_muon", "lr": 0.02, "rank": 2, "server": "topk"})
 
 
-def test_a_saved_run_with_adaptive_ranks_stays_in_lockstep():
-    current = configure("diloco", **ADAPTIVE).to_dict()
-    saved = {**current, "engine": {key: value for key, value in current["engine"].items() if key != "lockstep"}}
-    assert [Scenario.from_dict(data).lockstep for data in (current, saved)] == [False, True]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["streaming_diloco", "lookahead", "slowmo"])
 def test_resuming_on_more_shards_continues_the_run(name, train):

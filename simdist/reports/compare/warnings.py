@@ -23,7 +23,7 @@ from simdist.storage.grouping import group_by
 from simdist.storage.imported_losses import describe_estimate
 from simdist.storage.labels import join_labels, list_labels
 from simdist.storage.launched_scripts import describe_memory_shortage
-from simdist.storage.numerics import describe_corrections, get_latest_revision
+from simdist.storage.numerics import FORMER_TIMES_NOTE, describe_corrections, get_latest_revision
 from simdist.storage.run_reader import Run
 from simdist.storage.tuning_file import TuningRecord, quick_study_name
 from simdist.storage.unused_settings import NEEDS_REPLICAS, drop_shared_notes
@@ -46,6 +46,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
         without_result: names of run folders under the same paths that have no results.
     """
     messages = describe_revisions(runs) + describe_memory_shortages(runs)
+    messages += _attribute_notes({run: [FORMER_TIMES_NOTE] for run in runs if run.has_former_times})
     trained = [run for run in runs if run.summary.get("engine") != "plan" and not run.launched]
     splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
     differences = [f"{FINGERPRINT_TITLES[key]} {split}" for key, split in splits.items() if split]

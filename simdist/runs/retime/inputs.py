@@ -166,18 +166,6 @@ def read_repeated_steps(run: Path, conditions: Conditions, summary: Mapping[str,
     return RepeatedSteps(recording, repetition)
 
 
-def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
-    """Return the recorded operations of each step on the run's last mesh, if all workers issued the same ones.
-
-    Raises:
-        InputError: if ``program.json`` is missing, corrupt, not from a lockstep run, or inconsistent with the mesh.
-    """
-    recording = read_recording(run, conditions)
-    if isinstance(recording, EventLog):
-        raise InputError(f"the workers of {str(run)!r} request different operations; expected a lockstep run")
-    return list(recording)
-
-
 def check_workers(run: Path, log: EventLog, conditions: HasTimingConfig) -> None:
     """Raise InputError unless ``log`` has as many workers as the mesh of ``conditions``."""
     if len(log.wave_indices) != conditions.workers:

@@ -254,7 +254,7 @@ def retime_run(
     needs_scopes = saved.mesh.replicas > 1 and any(point.scenario.overlap.overlaps_updates for point in points)
     if needs_scopes and not lists_scopes(read_json(run / "environment.json", Environment)):
         notes.append(f"{run.name}: {MISSING_SCOPES_NOTE}")
-    if has_former_times(run):
+    if has_former_times(run, read_json(run / "environment.json", Environment)):
         notes.append(FORMER_TIMES_NOTE)
     if saved.mesh.stages > 1 and explained:
         notes.append(BUBBLES_NOTE)

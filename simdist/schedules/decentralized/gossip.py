@@ -5,7 +5,7 @@ The base classes here serve all schedules that mix parameters over a graph.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from typing import ClassVar, Literal
 
 import torch
@@ -18,9 +18,7 @@ from simdist.program.offers import uniform
 from simdist.program.program import Report
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.base_program import ReplicaProgram
-from simdist.schedules.decentralized.graphs import Graph as Graph
 from simdist.schedules.decentralized.graphs import GraphSequence, GraphSettings
-from simdist.schedules.decentralized.graphs import graph_neighbors as graph_neighbors
 from simdist.schedules.local.base import PeerSchedule, find_peers
 from simdist.schedules.schedule import Conflicts, Periodic, schedules
 from simdist.settings import PositiveInt
@@ -179,11 +177,3 @@ class GossipProgram(MixingProgram):
                 sent = await self.send_to_neighbors(worker, state, index)
             state = await self.mix_with_neighbors(worker, state, sent, index)
         return await self.finish_step(worker, state, step, report, before if communicates else None)
-
-
-def mixing_weights(
-    settings: MixingSchedule, replicas: int, me: int, step: int, way: Literal["from", "to"], seed: int = 0
-) -> Mapping[int, float]:
-    """Return the mixing weight of each neighbor that replica ``me`` receives from or sends to (``way``) in ``step``."""
-    sources, targets = GraphSequence(settings, replicas, seed).get_mixing(step // settings.every - 1)
-    return sources[me] if way == "from" else {j: sources[j][me] for j in targets[me]}

@@ -12,15 +12,13 @@ from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
-from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
+from simdist.schedules.local.outer_loop import OuterLoopSchedule
 from simdist.schedules.outer_defaults import complete_auxiliary, review_auxiliary
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
 
 #: The outer optimizer settings from the paper.
 OUTER_DEFAULTS: dict[str, Any] = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
-
-DiLoCoProgram = OuterLoopProgram
 
 
 @schedules.register("diloco")

@@ -160,7 +160,7 @@ def adopt_added_keys(stored: Any, current: Any) -> Any:
     """Return stored settings with the keys that a section lacks although the same class has them in ``current``.
 
     This completes what :func:`add_missing_keys` cannot: a user's subclass inherits added keys, which its name does not
-    tell. The values are still those of the earlier releases.
+    tell. The values are still those of the earlier releases. A class that was stored by its module gets its file.
 
     >>> adopt_added_keys({"name": "mine.py:Mine"}, {"name": "mine.py:Mine", "form": "momentum", "own": 1})
     {'name': 'mine.py:Mine', 'form': 'paper'}
@@ -172,11 +172,23 @@ def adopt_added_keys(stored: Any, current: Any) -> Any:
             for item in stored
         ]
     if not (isinstance(stored, Mapping) and isinstance(current, Mapping)):
-        return stored
+        return current if _names_same_class(stored, current) else stored
     adopted = {key: adopt_added_keys(value, current.get(key)) for key, value in stored.items()}
-    if _get_class_name(stored) == _get_class_name(current):
+    if _get_class_name(adopted) == _get_class_name(current):
         _fill(adopted, {key: _ANY_SECTION[key] for key in current if key in _ANY_SECTION})
     return adopted
+
+
+def _names_same_class(stored: Any, current: Any) -> bool:
+    """Return whether ``current`` is the ``FILE.py:Name`` of a script's class that was stored as ``module:Name``.
+
+    >>> [_names_same_class("lib.mine:A", f"/lib/{file}:A") for file in ("mine.py", "mine/__init__.py", "not_mine.py")]
+    [True, True, False]
+    """
+    if not (isinstance(stored, str) and isinstance(current, str) and ":" in stored):
+        return False
+    module, _, name = stored.partition(":")
+    return current.endswith(tuple(f"/{module.replace('.', '/')}{end}:{name}" for end in (".py", "/__init__.py")))
 
 
 def _fill(section: dict[str, Any], added: Mapping[str, Any]) -> None:

@@ -16,7 +16,22 @@ def upgrade_environment(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the valid contents of an ``environment.json`` with the versions of its format and its numerics."""
     # Formats 1 and 2 stored neither version, and had the numerics revision of the same number.
     version = stored.get(FORMAT_KEY, 2 if "scenario_sha256" in stored else 1)
-    return {FORMAT_KEY: version, "numerics_revision": version, **upgrade_mesh_changes(stored)}
+    environment = {FORMAT_KEY: version, "numerics_revision": version, **upgrade_mesh_changes(stored)}
+    if version < FORMAT_VERSION and "own_code" in stored:
+        environment["own_code"] = _add_file_keys(stored["own_code"])
+    if version < FORMAT_VERSION and "hashes" in (dependencies := stored.get("dependencies", {})):
+        environment["dependencies"] = {**dependencies, "hashes": _add_file_keys(dependencies["hashes"])}
+    return environment
+
+
+def _add_file_keys(hashes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the hashes of a user's code, with those stored under ``module:Name`` also under ``FILE.py:Name``.
+
+    >>> _add_file_keys({"lib.mine:A": 1, "other.py:B": 2})
+    {'mine.py:A': 1, 'lib.mine:A': 1, 'other.py:B': 2}
+    """
+    by_module = {key: value for key, value in hashes.items() if ".py:" not in key}
+    return {key.rpartition(".")[2].replace(":", ".py:"): value for key, value in by_module.items()} | dict(hashes)
 
 
 def upgrade_mesh_changes(stored: Mapping[str, Any]) -> dict[str, Any]:

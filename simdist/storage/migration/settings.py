@@ -17,6 +17,7 @@ from simdist.errors import InputError
 from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
 from simdist.settings.registry import format_call, parse_call
 from simdist.storage.migration.added_keys import add_missing_keys
+from simdist.timing.compute.profiles import read_profile
 
 #: Keys of ``compute`` that every release has stored, and that a hand-written file does not list together.
 _STORED_COMPUTE_KEYS = frozenset({"device", "mfu", "mbu", "peak_flops", "speeds", "profile", "stragglers"})
@@ -88,7 +89,7 @@ def _list_every_key(settings: dict[str, Any]) -> None:
     if "bandwidth" in str(network.get("collectives")):
         with suppress(InputError):  # validation reports it
             name, arguments = parse_call("collectives", network["collectives"])
-            if name == "nccl" and arguments.pop("bandwidth", None):
+            if name == "nccl" and arguments.pop("bandwidth", False):
                 network["collectives"] = format_call(name, arguments)
     compute = _get_section(settings, "compute")
     if compute.get("software") == "fused" and compute.get("fit", 1) in (1, 2):
@@ -100,6 +101,25 @@ def _list_every_key(settings: dict[str, Any]) -> None:
         mesh["send_padding"] = mesh.get("replicas") == 1 or None
     _drop_removed_keys(settings)
     add_missing_keys(settings)
+
+
+def _name_auxiliary_adamw(data: Any) -> None:
+    """Name AdamW wherever it ran as the auxiliary optimizer. Its settings used to accept any name, and have betas."""
+    for section in data.values() if isinstance(data, dict) else ():
+        _name_auxiliary_adamw(section)
+    auxiliary = _get_section(data, "auxiliary") if isinstance(data, dict) else {}
+    if {"name", "betas", "eps"} <= auxiliary.keys() and ":" not in str(auxiliary["name"]):
+        auxiliary["name"] = "adamw"
+
+
+def _name_profiled_device(settings: dict[str, Any]) -> None:
+    """Name the CPU as the device of a run that had a CPU's measured times, which used to apply to any device."""
+    compute = _get_section(settings, "compute")
+    if not isinstance(path := compute.get("profile"), str):
+        return
+    with suppress(InputError):  # a command that needs the file reports it
+        if read_profile(path).is_from_cpu:
+            compute |= {"device": "cpu-core", "software": None}
 
 
 def _drop_removed_keys(data: Any) -> None:
@@ -122,6 +142,8 @@ STEPS: tuple[tuple[int, Callable[[dict[str, Any]], None]], ...] = (
     (4, _keep_equal_batch_weights),
     (5, _keep_encoded_padding),
     (8, _list_every_key),
+    (8, _name_auxiliary_adamw),
+    (8, _name_profiled_device),
 )
 
 

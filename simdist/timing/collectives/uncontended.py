@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
-from typing import TypeAlias
 
 import numpy as np
 
@@ -15,9 +14,6 @@ from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
 from simdist.timing.collectives.route_cache import AnyRouteSet, RouteCache
 from simdist.timing.collectives.route_sets import Index, RouteSet, SegmentTimes
-
-#: The workers of each group, in group rank order.
-GroupWorkers: TypeAlias = "tuple[tuple[int, ...], ...]"
 
 #: Relative tolerance below which two times count as simultaneous; it only absorbs rounding errors.
 TIME_RTOL = 1e-13

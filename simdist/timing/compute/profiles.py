@@ -53,6 +53,12 @@ class ProfileFile:
     #: The profiles of ``simdist measure`` by label, in which case ``seconds`` is empty.
     methods: Mapping[str, MethodProfile] = field(default_factory=dict)
 
+    @property
+    def is_from_cpu(self) -> bool:
+        """Whether ``simdist measure`` took the times on a CPU."""
+        engines = (method.scenario.get("engine") for method in self.methods.values())
+        return any(isinstance(engine, Mapping) and engine.get("device") == "cpu" for engine in engines)
+
     def check_units(self, units: Iterable[str]) -> None:
         """Raise InputError if the file has a time for an FSDP unit that is not in ``units``."""
         check_units(self.seconds, units, self.path)

@@ -20,7 +20,6 @@ from simdist.timing.compute.kernel_contention import ContentionModel, add_kernel
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.batch_shares import skip_micro_batches
 from simdist.timing.graph.tasks import GraphTask, StepGraph
-from simdist.timing.overlap import Overlap
 
 #: The latest result of :func:`_estimate_own_work` for each graph, with its model. Networks share their graphs.
 _durations: WeakKeyDictionary[StepGraph, tuple[ComputeModel, Floats]] = WeakKeyDictionary()
@@ -59,16 +58,6 @@ class TimedGraph:
         nominal = np.column_stack(self.by_worker) if self.by_worker else self.seconds[:, None]
         seconds = nominal * np.where(self.computes[:, None], factors, 1.0)
         return np.broadcast_to(seconds, (len(seconds), len(slowness)))
-
-
-def build_timed_graph(
-    step: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
-) -> TimedGraph:
-    """Build the task graph of a training step and estimate the durations of its compute and sleep tasks.
-
-    Raises InputError if the measured compute times name an FSDP unit that is not in the step.
-    """
-    return time_tasks(step, overlap.graph(step), compute, contention)
 
 
 def time_tasks(

@@ -5,6 +5,5 @@ from simdist.timing.overlap.ddp import DDP
 from simdist.timing.overlap.fsdp import FSDP
 from simdist.timing.overlap.no_overlap import NoOverlap
 from simdist.timing.overlap.policy import Overlap, overlaps
-from simdist.timing.overlap.streams import Streams
 
-__all__ = ["DDP", "FSDP", "Dataflow", "NoOverlap", "Overlap", "Streams", "overlaps"]
+__all__ = ["DDP", "FSDP", "Dataflow", "NoOverlap", "Overlap", "overlaps"]

@@ -25,24 +25,14 @@ _NOT_STDLIB = frozenset(
 _NOT_TORCH = frozenset({"testing", "__pycache__"})
 
 
-def read_stdlib_sources() -> bytes:
-    """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library sources."""
-    return b"".join(read_stdlib_files().values())
-
-
 def read_stdlib_files() -> dict[str, bytes]:
-    """Return the contents of :func:`read_stdlib_sources` by file name."""
+    """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library, by file name."""
     # _sysconfigdata contains build paths, which differ between installations of the same version.
     return _sources(Path(sysconfig.get_path("stdlib")), _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
 
 
-def read_torch_sources() -> bytes:
-    """Return the Python sources of the installed PyTorch, which are identical for all builds of one version."""
-    return b"".join(read_torch_files().values())
-
-
 def read_torch_files() -> dict[str, bytes]:
-    """Return the contents of :func:`read_torch_sources` by file name."""
+    """Return the Python sources of the installed PyTorch by file name. All builds of one version have the same."""
     # version.py differs between builds.
     return _sources(Path(torch.__file__).parent, _NOT_TORCH, "version.py")
 

@@ -300,12 +300,6 @@ class ModuleTask(Task):
         self._values.load(params, {name: x for name, x in values.items() if name in self._changing})
         return dict(self.module.state_dict())
 
-    def split_weights(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the matrices of the fused weights in a state dict, by the names and shapes that workers store."""
-        fused = [name for name, parts in self._layout.parts.items() if len(parts) > 1 and name in state]
-        parts = {part: x for name in fused for part, x in self._layout.split(name, state[name]).items()}
-        return {part: x.reshape(self._initial[part].shape) for part, x in parts.items()}
-
     def save_config(self, folder: Path) -> None:
         save_adapter(self.module, folder, self.saves_adapter_only)
         hugging_face.save_config(self.module, folder)

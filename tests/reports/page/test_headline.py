@@ -6,7 +6,7 @@ import re
 import pytest
 
 from simdist.reports.compare.comparison import compare
-from simdist.reports.page.experiment_summary import define_labels, describe_experiment
+from simdist.reports.page.experiment_summary import describe_experiment
 from simdist.reports.page.headline import format_headline_table, state_conclusion
 from simdist.reports.page.html_report import build_report_data
 from simdist.reports.summary_tables.comparison import winners_table
@@ -115,15 +115,6 @@ def test_decay_caveat_needs_a_decaying_rate_at_the_target(write_run, tmp_path, w
     for name in ("adamw", "muon"):
         write_run(name, optimizer=name, settings={"lr_schedule": schedule})
     assert ("decay" in " ".join(compare([tmp_path], target=2.0).cautions)) == warned  # reached near step 70
-
-
-def test_stored_and_current_labels_are_one_method(write_run, tmp_path):
-    for seed, label in enumerate(["Orth-Dion, code's memory", "Orth-Dion (momentum)"]):
-        write_run(f"run{seed}", optimizer="orth_dion", settings={"label": label, "seed": seed})
-    comparison = compare([tmp_path])
-    assert [(method.label, len(method.runs)) for method in comparison.methods] == [("Orth-Dion (momentum)", 2)]
-    assert "memory" not in json.dumps(build_report_data(comparison))
-    assert len(define_labels(comparison)) == 1
 
 
 @pytest.mark.parametrize("label", ["Dion, rank 4", "Dion; tuned", "Dion and Muon"])

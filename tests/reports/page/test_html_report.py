@@ -37,13 +37,6 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
         assert words in text
 
 
-def test_the_former_report_function_writes_the_same_report(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simdist.api.loading.report", lambda *arguments, **options: (arguments, options))
-    with pytest.warns(DeprecationWarning, match="report"):
-        former = reports.report
-    assert former(["runs"], "out", 2.5, ["seed"]) == ((["runs"], "out"), {"target": 2.5, "by": ["seed"]})
-
-
 def test_differing_settings_have_their_own_columns_until_there_are_too_many() -> None:
     def tabulate(keys: str):
         runs = [SimpleNamespace(label=f"run {n}", scenario=dict.fromkeys(keys, n)) for n in (1, 2)]

@@ -23,7 +23,7 @@ def test_the_named_option_gives_every_mesh_the_same_data(call, tmp_path):
     (tmp_path / "s.yaml").write_text(BASE.to_yaml())
     command = ("sweep", "s.yaml", "--over", "mesh.replicas=2,3")
     assert "`--global-batch 12`" in call(*command, "--out", "grown")[1]
-    assert "global_batch" not in (tmp_path / "grown" / "sweep.yaml").read_text()
+    assert "global_batch: null" in (tmp_path / "grown" / "sweep.yaml").read_text()
     assert "--global-batch" not in call(*command, "--global-batch", "12", "--out", "held")[1]
     two, three = (run.summary for run in find_runs([tmp_path / "held"]))
     assert two["global_batch"] == three["global_batch"] == 12
