@@ -24,7 +24,7 @@ from simdist.planner.published_losses import PUBLISHED_LOSSES
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, load_scenario, parse_set
-from simdist.storage.schemas import parse_stored_yaml
+from simdist.storage.migration.settings import upgrade_settings
 from simdist.studies.loading import load_study
 from simdist.studies.overrides import override_study
 from simdist.studies.validation import check_study
@@ -124,7 +124,7 @@ def test_scenario_passes_check_and_round_trips_through_yaml(file: Path, capsys: 
     assert Scenario.from_dict(parse_yaml(capsys.readouterr().out, "a test")) == load_scenario(str(file), small(file))
     both = load(str(file), prefer="sweep")
     if isinstance(both, Sweep):
-        again = Sweep.model_validate(parse_stored_yaml(both.to_yaml()))
+        again = Sweep.model_validate(upgrade_settings(parse_yaml(both.to_yaml(), "a test")))
         assert [point.scenario for point in expand_sweep(again)] == [point.scenario for point in expand_sweep(both)]
 
 

@@ -14,7 +14,7 @@ from simdist.errors import InputError
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
 from simdist.storage.checkpoints import PADDED_FORMAT
-from simdist.storage.schemas import has_former_times
+from simdist.storage.run_reader import read_run
 from simdist.timing.lockstep_clock import LockstepClock
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
@@ -183,10 +183,10 @@ def test_edited_scenario_is_rejected_without_changes(case, tmp_path):
 @pytest.mark.parametrize(("release", "is_retimed"), [("11979342", True), ("9063c07c", False)])
 def test_resume_says_if_the_timing_model_has_changed_the_completed_steps(release, is_retimed, tmp_path, capsys):
     run = copy_run(f"{release}/large", tmp_path)
-    assert has_former_times(run) == is_retimed
+    assert read_run(run).has_former_times == is_retimed
     resume(run, {}, False)
     assert capsys.readouterr().err.count("current timing model") == is_retimed
-    assert not has_former_times(run)
+    assert not read_run(run).has_former_times
 
 
 def test_repeated_job_resumes_with_the_settings_that_the_user_wrote(tmp_path):

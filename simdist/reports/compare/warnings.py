@@ -46,7 +46,8 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
         without_result: names of run folders under the same paths that have no results.
     """
     messages = describe_revisions(runs) + describe_memory_shortages(runs)
-    messages += _attribute_notes({run: [FORMER_TIMES_NOTE] for run in runs if run.has_former_times})
+    if not all(run.has_former_times for run in runs):
+        messages += _attribute_notes({run: [FORMER_TIMES_NOTE] for run in runs if run.has_former_times})
     trained = [run for run in runs if run.summary.get("engine") != "plan" and not run.launched]
     splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
     differences = [f"{FINGERPRINT_TITLES[key]} {split}" for key, split in splits.items() if split]

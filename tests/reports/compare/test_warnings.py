@@ -19,6 +19,7 @@ from simdist.reports.compare.loss_metrics import choose_loss_kind, choose_target
 from simdist.reports.compare.warnings import list_warnings
 from simdist.reports.page.html_report import build_report_data
 from simdist.reports.summary_tables.runs import run_table
+from simdist.storage.numerics import FORMER_TIMES_NOTE, TIMING_REVISION
 from simdist.storage.run_reader import find_runs, find_unfinished
 from tests.runs.resumed_runs import report_quickly
 
@@ -45,6 +46,12 @@ def test_runs_that_match_need_no_notice(write_run, tmp_path: Path) -> None:
         write_run(name, optimizer=name, environment={"data_sha256": "ab" * 32, "arithmetic": EPYC}, status="done")
     assert told(tmp_path) == []
     assert 'class="notice"' not in report([tmp_path]).read_text()
+
+
+def test_times_of_an_earlier_model_are_named_beside_current_ones(write_run, tmp_path: Path) -> None:
+    write_run("a", optimizer="adamw", environment={"timing_revision": TIMING_REVISION - 1})
+    write_run("b", optimizer="muon", environment={"timing_revision": TIMING_REVISION})
+    assert told(tmp_path) == [f"AdamW: {FORMER_TIMES_NOTE}."]
 
 
 def test_runs_of_earlier_versions_alone_need_none_either(write_run, tmp_path: Path) -> None:
