@@ -11,6 +11,7 @@ from typing import Any
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
+from simdist.machine.terminal import print_notice
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.host_choice import open_job
@@ -21,6 +22,7 @@ from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run, run
 from simdist.runs.start_state import StartState, pin_commits, review_resumed_start
+from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
@@ -111,6 +113,10 @@ def start_or_resume(scenario: Scenario, folder: Path, **options: Any) -> bool:
         return True
     check_folder(folder)
     with lock_folder(folder):
+        stored = StoredDefaults(folder)
+        scenario = override(scenario, stored.find_overrides(scenario))
+        for note in stored.describe():
+            print_notice(note)
         return not is_point_finished(folder.resolve(), scenario.to_dict()) and resume_locked(
             folder, scenario, **options
         )

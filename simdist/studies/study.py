@@ -23,6 +23,7 @@ from simdist.machine.parallel_calls import has_cluster
 from simdist.machine.signals import handle_signals
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_runs
+from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep.branching import make_branching_launcher
 from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.launcher import open_launcher, use_cluster
@@ -80,6 +81,8 @@ def run_study(
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
     board = board or SweepObserver()
+    kept = _keep_stored_defaults(study.base, study.methods, study.tuning or TuningSettings(), out, board)
+    study = study.model_copy(update={"methods": kept})
     with use_cluster(ray_address, parallel), ExitStack() as stack:
         rungs = expand_rungs(study) if study.rungs else []
         studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
@@ -210,12 +213,23 @@ def run_tuning(
     """
     board = board or SweepObserver()
     with use_cluster(ray_address, parallel):
-        tuned = build_candidates(base, methods, tuning)
+        tuned = build_candidates(base, _keep_stored_defaults(base, methods, tuning, out, board), tuning)
         check_existing_tuning(tuning, tuned, out)
         scenarios = [method.scenario for method in tuned]
         with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:
             tune(tuned, tuning, out, carry_out, board, publish)
     return tuned
+
+
+def _keep_stored_defaults(
+    base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings, out: Path, board: SweepObserver
+) -> dict[str, dict[str, Any]]:
+    """Return the methods with the former defaults that the runs in ``out`` were started with, if any."""
+    stored = StoredDefaults(out)
+    kept = stored.apply_to_methods(base, methods, {label: tuning.grids(label) for label in methods})
+    for note in stored.describe():
+        board.print_line(note)
+    return kept
 
 
 def _check_tuned_values(expected: Sequence[Point], out: Path) -> None:

@@ -17,15 +17,17 @@ from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.start_state import StartState, describe_other_versions
+from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
 from simdist.runs.sweep.naming import LABEL
 from simdist.runs.sweep.sweep_file import write_sweep_file
 from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
 from simdist.scenario import Scenario, Sweep
+from simdist.scenario.overrides import override
 from simdist.settings.units import format_time
 from simdist.storage.atomic import write_text_atomically
-from simdist.storage.config_diff import describe_differences, flatten_with_indices
+from simdist.storage.config_diff import describe_differences, flatten_config, flatten_with_indices
 from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.storage.schemas import (
@@ -285,6 +287,7 @@ def open_sweep(
     all_points = [*(points or expand_sweep(sweep))]
     pin_user_code({point.name: point.scenario.to_dict() for point in all_points})
     with claim_folder(out, "sweep", several=True) as claim:
+        all_points = _keep_stored_defaults(all_points, sweep, out, board)
         renamed = match_renamed(all_points, sweep, out)
         all_points = [renamed.get(point.name, point) for point in all_points]
         ready = find_finished_points(all_points, out, or_diverged=or_diverged)
@@ -303,6 +306,19 @@ def open_sweep(
 
         yield all_points, ready, ended
         review_points({point.name: point.scenario for point in all_points}, out, board)
+
+
+def _keep_stored_defaults(points: Sequence[Point], sweep: Sweep, out: Path, board: SweepObserver) -> list[Point]:
+    """Return the points with the former defaults that the runs in ``out`` were started with, if any."""
+    stored = StoredDefaults(out)
+    kept = []
+    for point in points:
+        given = flatten_config({**sweep.methods.get(point.changes.get(LABEL, ""), {}), **sweep.fixed, **point.changes})
+        overrides = stored.find_overrides(point.scenario, given, point.name)
+        kept.append(replace(point, scenario=override(point.scenario, overrides)))
+    for note in stored.describe():
+        board.print_line(note)
+    return kept
 
 
 def run_points(

@@ -1,0 +1,66 @@
+"""Continuation of a folder whose runs had other defaults than the command that is repeated on it has now."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.files.folder_format import find_run_folders
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import get_server_rate
+from simdist.storage.config_diff import flatten_config
+from simdist.storage.migration.changed_defaults import find_former_defaults, has_former_defaults
+from simdist.storage.schemas import Environment, read_json, read_yaml
+
+
+class StoredDefaults:
+    """The settings of those runs in a folder that were started with former defaults.
+
+    New runs in the folder get the same settings, so that they can be compared with the stored ones.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._runs: dict[str, dict[str, Any]] = {}
+        self._kept: dict[str, Any] = {}
+        for run in find_run_folders(folder):
+            with suppress(InputError):  # the command reports damage if it needs this run
+                if has_former_defaults(read_json(run / "environment.json", Environment)):
+                    self._runs[str(run.relative_to(folder))] = flatten_config(read_yaml(run / "scenario.yaml"))
+
+    def find_overrides(self, scenario: Scenario, given: Collection[str] = (), name: str = "") -> dict[str, Any]:
+        """Return the overrides that give ``scenario`` the former defaults of the most similar stored run.
+
+        Args:
+            given: the dotted keys that the user has set, which keep their values.
+            name: the folder of the scenario's own run, if that is known.
+        """
+        if not self._runs:
+            return {}
+        settings = flatten_config(scenario.to_dict())
+        stored = self._runs.get(name) or max(
+            self._runs.values(), key=lambda run: sum(run.get(key) == value for key, value in settings.items())
+        )
+        explicit = {*given, *(["overlap.policy"] if "policy" in scenario.overlap.model_fields_set else [])}
+        former = find_former_defaults(stored, settings, get_server_rate(scenario.compute))
+        overrides = {key: value for key, value in former.items() if key not in explicit}
+        self._kept |= overrides
+        return overrides
+
+    def apply_to_methods(
+        self, base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuned: Mapping[str, Mapping[str, list[Any]]]
+    ) -> dict[str, dict[str, Any]]:
+        """Return each method's overrides with its former defaults. ``tuned`` has its tuning grids by dotted key."""
+        result = {label: dict(keys) for label, keys in methods.items()}
+        for label, keys in result.items() if self._runs else ():
+            first = keys | {key: values[0] for key, values in tuned[label].items()}
+            keys |= self.find_overrides(override(base, {**first, "label": label}), flatten_config(first))
+        return result
+
+    def describe(self) -> list[str]:
+        """Return a note on the overrides that were found, if there are any."""
+        kept = ", ".join(f"{key}={value}" for key, value in self._kept.items())
+        return [f"note: the folder continues with its stored {kept}; a new --out has the current defaults"] * bool(kept)
