@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.files.yaml_io import dump_yaml
 
 #: Increase this when an earlier release would misread a new folder.
 FORMAT_VERSION = 8
@@ -67,3 +68,8 @@ def read_json_or_empty(file: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError):
         return {}
     return contents if isinstance(contents, dict) else {}
+
+
+def dump_settings(settings: Mapping[str, Any]) -> str:
+    """Return the YAML text of a file of settings, with the version that tells later releases what they mean."""
+    return dump_yaml({FORMAT_KEY: FORMAT_VERSION, **settings})

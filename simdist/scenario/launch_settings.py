@@ -10,13 +10,13 @@ from typing import Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from simdist.engines.settings import EngineSettings
+from simdist.files.folder_format import dump_settings
 from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName, Label
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting, check_overlap_source
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Coerced, NonNegativeInt, PositiveInt, Settings
-from simdist.storage.schemas import dump_settings
 from simdist.storage.step_columns import RESERVED_COLUMNS
 
 #: The operations that ``--wire`` can encode.

@@ -18,7 +18,7 @@ from simdist.codecs.config import get_cached_codec
 from simdist.compute_types import Checkpointing, MatmulDtype, to_matmul_dtype
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
-from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
+from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, dump_settings
 from simdist.machine.limits import SWEEP_POINT_LIMIT
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
@@ -56,7 +56,6 @@ from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind, to_plain_data
-from simdist.storage.schemas import dump_settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
 

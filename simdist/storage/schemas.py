@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 from pydantic import ConfigDict, Field, ValidationError, model_validator
 
 from simdist.errors import InputError
-from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, check_format
-from simdist.files.yaml_io import dump_yaml, parse_yaml
+from simdist.files.folder_format import check_format
+from simdist.files.yaml_io import parse_yaml
 from simdist.settings import Settings
 from simdist.storage.arrow_arrays import to_float64
 from simdist.storage.migration.records import infer_timing_revision, upgrade_environment, upgrade_mesh_changes
@@ -330,11 +330,6 @@ def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, 
 def read_unmigrated_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
     """Return stored settings as they are in the file, which is what :func:`hash_scenario` has covered."""
     return _validate(path, copy.deepcopy(_parse_file(path, parse_stored_yaml)), model)
-
-
-def dump_settings(settings: Mapping[str, Any]) -> str:
-    """Return the YAML text of a file of settings, with the version that tells later releases what they mean."""
-    return dump_yaml({FORMAT_KEY: FORMAT_VERSION, **settings})
 
 
 def is_scenario_edited(run: Path, environment: Mapping[str, Any]) -> bool:

@@ -7,13 +7,13 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
+from simdist.files.folder_format import dump_settings
 from simdist.reports.compare.scaled_studies import ScaledFrom
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.scenario import FolderName, Label
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import to_plain_data
-from simdist.storage.schemas import dump_settings
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 

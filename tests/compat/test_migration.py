@@ -9,7 +9,7 @@ import pytest
 import simdist
 from simdist import Scenario, Sweep
 from simdist.errors import InputError
-from simdist.files.folder_format import FORMAT_VERSION
+from simdist.files.folder_format import FORMAT_VERSION, dump_settings
 from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.optimizers import OrthDion
 from simdist.scenario.launch_settings import LaunchSettings
@@ -20,7 +20,7 @@ from simdist.storage.migration.added_keys import add_missing_keys, adopt_added_k
 from simdist.storage.migration.records import infer_timing_revision, upgrade_environment
 from simdist.storage.migration.settings import infer_settings_format, upgrade_settings
 from simdist.storage.run_reader import find_runs
-from simdist.storage.schemas import dump_settings, read_unmigrated_yaml, read_yaml
+from simdist.storage.schemas import read_unmigrated_yaml, read_yaml
 from tests.compat.archives import list_releases, locate_fixtures
 from tests.compat.make_folders import RELEASES, SCENARIO
 from tests.compat.test_released_settings import RELEASED

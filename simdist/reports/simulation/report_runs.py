@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.files.folder_format import dump_settings
 from simdist.files.import_trust import block_scenario_imports
 from simdist.runs.retime.runner import retime_run, retime_runs
 from simdist.runs.site_options import SiteOptions
@@ -18,7 +19,7 @@ from simdist.storage.numerics import TIMING_REVISION
 from simdist.storage.output_folder import unwritable_error
 from simdist.storage.recorder import Recorder, write_json
 from simdist.storage.run_reader import Run, find_runs
-from simdist.storage.schemas import dump_settings, read_yaml
+from simdist.storage.schemas import read_yaml
 from simdist.url_redaction import redact_data
 
 #: Hidden, so that later reports of the folder do not count each run twice.

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, join_first, warn_caller
-from simdist.files.folder_format import find_run_folders
+from simdist.files.folder_format import dump_settings, find_run_folders
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep.grid import GridPoint
 from simdist.runs.sweep.naming import LABEL
@@ -21,7 +21,7 @@ from simdist.storage.atomic import write_text_atomically
 from simdist.storage.config_diff import canonical_json, describe_differences, flatten_with_indices
 from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import is_vacant, keep_variant, name_variant
-from simdist.storage.schemas import Environment, SavedSweep, dump_settings, parse_stored_yaml, read_json, read_yaml
+from simdist.storage.schemas import Environment, SavedSweep, parse_stored_yaml, read_json, read_yaml
 
 SWEEP_FILE = "sweep.yaml"
 
