@@ -113,6 +113,7 @@ def list_setting_obstacles(scenario: Scenario) -> list[str]:
         f"mesh.sharding={mesh.sharding}": mesh.sharding != "full",
         f"wire.params={scenario.wire.params}": not _find_cast(scenario, "params"),
         f"wire.grads={scenario.wire.grads} with shards": mesh.shards > 1 and not _find_cast(scenario, "grads"),
+        f"wire.vectors={scenario.wire.vectors}": scenario.wire.vectors,
         "workload.split": getattr(scenario.workload, "split", None),
         "compression.shards": scenario.compression.shards,
         "accumulate_sync=every with replicas": syncs_often,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -95,17 +94,15 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
                 raise InputError(f"{key}: got {group[key]!r} in param_groups[{index}]; expected a number") from None
 
 
-def warn_of_skipped_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
-    """Warn if a group's algorithm relies on a pre-step hook, like ``prepare_step``, that simdist.optim never calls."""
+def check_no_preparation(rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Raise InputError if a group's algorithm relies on a hook, like ``prepare_step``, that simdist.optim lacks."""
     for own in (select_rule(rule, group) for group in groups):
         if own.couples_stacks or own.needs_closure:
             method = "prepare_with_closure" if own.needs_closure else "prepare_step"
-            warnings.warn(
-                f"{own.name}: simdist.optim never calls {method}, so the updates lack what it computes and differ "
-                "from a scenario's. Use an optimizer that needs neither the loss nor a statistic of all parameters",
-                stacklevel=1,
+            raise InputError(
+                f"got {own.name}, whose updates need {method}, which simdist.optim does not call; expected an "
+                "optimizer that needs neither the loss nor a statistic of all parameters"
             )
-            return
 
 
 def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:

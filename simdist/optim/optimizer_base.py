@@ -27,7 +27,7 @@ from simdist.optim.encoding import Encoding, Target, read_step
 from simdist.optim.gradient_norms import Clipping, compute_norm
 from simdist.optim.gradients import collect_gradients, unscale_gradients
 from simdist.optim.group_builder import GroupBuilder
-from simdist.optim.group_settings import warn_of_skipped_preparation
+from simdist.optim.group_settings import check_no_preparation
 from simdist.optim.param_stack import ParamStack, UpdateSettings
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
@@ -122,7 +122,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().__init__(name_parameters(params) if isinstance(params, nn.Module) else params, defaults)
         self._is_constructed = True
         self._builder.check_arguments(rule)
-        warn_of_skipped_preparation(rule, self.param_groups)
+        check_no_preparation(rule, self.param_groups)
         model = replicas if isinstance(replicas, nn.Module) else None
         self._wrappers = WrapperControl(self._process_groups, self._builder.names, module, model)
         self._wrappers.refresh_groups()
@@ -246,7 +246,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._builder.needs_ddp_check = False
         # A DDP or HSDP wrapper has already averaged this step's gradients if it is new or another optimizer used it.
         are_averaged = self._suspend_all_reduce()
-        groups.warn_if_initialized_late()
+        groups.check_initialized_first()
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         fixed |= {"buckets": self._cache.buckets}
         self._builder.report_unused_keys(self.rule, self.param_groups, fixed)

@@ -87,13 +87,12 @@ class ProcessGroups:
                 "or replicas=mesh['replicate']"
             )
 
-    def warn_if_initialized_late(self) -> None:
-        """Warn once if the script initialized a multi-rank process group after it created the optimizer."""
+    def check_initialized_first(self) -> None:
+        """Raise InputError if an option needs a process group that the script initialized after the optimizer."""
         if self._waiting_key is not None and dist.is_initialized() and dist.get_world_size() > 1:
-            warnings.warn(
-                f"{self._waiting_key}: has no effect, because the optimizer was created before the process group. "
-                "Create it with replicas=model after init_process_group, Accelerator or TrainingArguments",
-                stacklevel=1,
+            raise InputError(
+                f"{self._waiting_key}: got an optimizer that was created before the process group; expected it to be "
+                "created with replicas=model after init_process_group, Accelerator or TrainingArguments"
             )
         self._waiting_key = None
 

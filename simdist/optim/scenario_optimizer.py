@@ -7,6 +7,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import nullcontext
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -28,7 +29,7 @@ from simdist.optim.optimizer import RuleOptimizer
 from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.process_groups import Replicas
 from simdist.optim.scheduler import UpdateScheduler
-from simdist.optim.uncarried_settings import list_uncarried_settings
+from simdist.optim.uncarried_settings import check_supported, list_uncarried_settings
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism import Compressions
 from simdist.parallelism.job import Job
@@ -76,12 +77,12 @@ def build_optimizer(
         trust: Whether to import code that is stored with a run folder or YAML file.
 
     Raises:
-        InputError: If the scenario is invalid, has ``privacy``, or uses neither per-step gradient averaging nor an
-            outer optimizer.
+        InputError: If the scenario is invalid, uses neither per-step gradient averaging nor an outer optimizer, or has
+            a setting without which the job would be another method, such as ``privacy`` or ``compression.shards``.
 
     Warns:
-        UserWarning: Once, naming each setting that affects the scenario's updates or bytes and is not carried over.
-            Later, if the job outlasts the decay of its learning rate.
+        UserWarning: Once, naming the settings that are left to the script, such as ``accumulate``. Later, if the job
+            outlasts the decay of its learning rate.
     """
     if not isinstance(model, nn.Module):
         raise InputError(f"model: got a value of type {type(model).__name__}; expected a torch.nn.Module")
@@ -94,6 +95,14 @@ def build_optimizer(
         raise InputError(
             "privacy: an optimizer does not see per-example gradients, so the job would have no privacy guarantee; "
             "expected the settings {'privacy': None}, and a library such as Opacus to clip and add noise"
+        )
+    check_supported(scenario, model)
+    milestones = scenario.lr_schedule.milestones
+    moves_milestones = not {"lr_schedule", "lr_schedule.milestones"}.isdisjoint(settings or ())
+    if milestones and scenario.steps != original.steps and not moves_milestones:
+        raise InputError(
+            f"lr_schedule.milestones: got {[*milestones]}, which belong to {original.steps} steps; expected those for "
+            f"{scenario.steps} steps in the settings too"
         )
     with guard():  # a plan builds the scenario's model
         scenario, choice = resolve_buckets(scenario, source)
@@ -114,10 +123,7 @@ def build_optimizer(
         optimizer._communicators = communicators
     if scenario.weight_decay_groups:
         _divide_by_weight_decay(optimizer, job)
-    notes = list_uncarried_settings(scenario, optimizer)
-    milestones = original.lr_schedule.milestones
-    if milestones and scenario.steps != original.steps and scenario.lr_schedule.milestones == milestones:
-        notes.append(f"lr_schedule.milestones={[*milestones]}: they do not move with steps, so override them too")
+    notes = list_uncarried_settings(scenario, optimizer, model)
     if notes:
         warnings.warn("\n  ".join(["these settings of the scenario are not carried over:", *notes]), stacklevel=2)
     batch_size = scenario.schedule.count_batch_workers(job) * job.accumulate * job.micro_batch
@@ -177,6 +183,13 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
 
 def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
     """Apply the per-parameter weight decays of the training config ``job``, by splitting ``optimizer.param_groups``."""
+    names = [name for group in optimizer.param_groups for name in group["param_names"]]
+    for pattern in job.weight_decay_groups:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            raise InputError(
+                f"weight_decay_groups: got {pattern!r}, which matches no parameter; expected names such as "
+                f"{', '.join(names[:8])}"
+            )
     groups: list[dict[str, Any]] = []
     for group in optimizer.param_groups:
         by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from simdist.errors import InputError
 from simdist.optim.param_stack import to_local
 
 #: Approximate number of elements that are sampled from a large tensor.
@@ -60,18 +61,25 @@ def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) 
     """Context manager that warns if this rank's weight ``checksum`` differs from the next rank's in ``replicas``.
 
     The ``with`` body must run a collective over ``replicas``, so that both ranks have published their checksums.
+
+    Raises:
+        InputError: if they differ in the first step (``count`` is 1), where rounding cannot be the cause.
     """
     is_equal = _publish("weights", checksum, replicas)
     yield
     if is_equal() is not False:
         return
-    cause = (
-        "They were equal at first, so something differs between ranks: the learning rate, as when a scheduler skips a "
-        "step on some of them, a change that the script makes to the weights, or the kind of processor"
-    )
     if count == 1:
-        cause = "Start them equal: use the same seed or checkpoint on all ranks, or wrap the model in DDP"
-    warnings.warn(f"replicas: the weights of two replicas differ, and steps keep the difference. {cause}", stacklevel=1)
+        raise InputError(
+            "replicas: got different weights on two replicas, and steps would keep the difference; expected the same "
+            "seed or checkpoint on all ranks, or a model that DDP wraps"
+        )
+    warnings.warn(
+        "replicas: the weights of two replicas differ, and steps keep the difference. They were equal at first, so "
+        "something differs between ranks: the learning rate, as when a scheduler skips a step on some of them, a "
+        "change that the script makes to the weights, or the kind of processor",
+        stacklevel=1,
+    )
 
 
 def _publish(topic: str, checksum: int, replicas: dist.ProcessGroup) -> Callable[[], bool | None]:

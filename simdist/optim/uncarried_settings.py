@@ -1,4 +1,4 @@
-"""Lists the settings that are ignored when a real optimizer is built from a simulation's config, to warn the user."""
+"""What a real optimizer does with each setting of a scenario: apply it, leave it to the script, or reject it."""
 
 from __future__ import annotations
 
@@ -7,22 +7,25 @@ from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
+from torch import nn
+
+from simdist.codecs import Cast
+from simdist.codecs.config import get_cached_codec
+from simdist.errors import InputError
 from simdist.optim.optimizer_base import RuleOptimizerBase
 from simdist.optim.rank_state import Origin
+from simdist.optim.reduction_takeover import list_fsdp_groups
 from simdist.scenario import Scenario
 from simdist.settings import Settings, is_built_in
-from simdist.storage.config_diff import flatten_config
+from simdist.storage.config_diff import flatten_config, is_within
 from simdist.workloads.workload import Workload
 
-_BY_FSDP = "FSDP2 sends these itself, in the dtypes of its MixedPrecisionPolicy"
 _BY_SCRIPT = "the script must do this itself"
-_IGNORED = "the optimizer does not apply it"
-_SIMULATED = "it exists only in simulation"
-#: The keys or sections that the optimizer applies, or that ``_compare_with_job`` checks.
+#: The keys or sections that the optimizer applies, or that are checked against the job.
 CARRIED = (
     *("seed", "steps", "dtype", "optimizer", "lr_schedule", "weight_decay_groups", "clip_grad_norm", "clip_grad_scope"),
-    *("mesh.replicas", "mesh.one_hop", "compression.replicas", "workload.roles"),
-    *(f"wire.{key}" for key in ("grads", "factors", "statistics", "outer")),
+    *("mesh.replicas", "mesh.one_hop", "compression.replicas", "workload.roles", "workload.split"),
+    *(f"wire.{key}" for key in ("params", "grads", "factors", "statistics", "outer")),
     *(f"schedule.{key}" for key in ("name", "every", "warmup", "outer", "outer_decay", "compression")),
     "overlap",
 )
@@ -33,16 +36,15 @@ WITHOUT_EFFECT = (
     *(f"workload.{key}" for key in ("units", "changing", "joins", "repeat", "metrics")),
     *(f"workload.{key}" for key in ("validation", "validation_fraction", "validation_batches")),
 )
-#: Those that describe the model and the data, which the script brings.
+#: Those that describe the model, the data and the workers, which the job brings.
 REPLACED = (
-    *("mesh.shards", "mesh.workers"),
+    *("mesh.shards", "mesh.workers", "mesh.split_at", "mesh.sequence_parallel", "attack", "workload.average_tokens"),
     *(f"workload.{key}" for key in ("name", "model", "config", "pretrained", "revision", "loss", "tokenizer")),
     *(f"workload.{key}" for key in ("dataset", "batch", "collate", "target", "examples", "image_size", "context")),
     *(f"workload.{key}" for key in ("corpus", "format", "parts", "field", "fields")),
 )
-#: Every other setting is reported if it differs from its default. These keys or sections have a reason of their own.
+#: Those outside the optimizer's reach, or without effect on its updates. Any other changed setting is rejected.
 UNCARRIED = {
-    "workload.split": "the optimizer updates a fused weight as one matrix, so give the model separate weights",
     "workload.unreached": "the optimizer updates every parameter that has a gradient",
     "workload.lora": _BY_SCRIPT,
     "workload.partition": _BY_SCRIPT,
@@ -56,27 +58,53 @@ UNCARRIED = {
     "mesh.shard_dim": "only rows may be sharded",
     "mesh.matrix_batches": "matrices of equal shape are updated together",
     "mesh.send_padding": "the optimizer sends no padding",
-    "wire.params": _BY_FSDP,
-    "wire.vectors": "vectors are sent like other gradients",
     "wire.activations": _BY_SCRIPT,
     "wire.activation_grads": _BY_SCRIPT,
-    "compression.shards": _BY_FSDP,
     "schedule.membership": "all replicas must stay throughout the job",
     "schedule.offload": "the outer state stays on the device",
     "evaluation.ema": "use torch.optim.swa_utils",
     "evaluation.swa": "use torch.optim.swa_utils",
-    "attack": _SIMULATED,
 }
 
 
-def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[str]:
+def check_supported(scenario: Scenario, model: nn.Module) -> None:
+    """Raise InputError if a job would train by another method than ``scenario``, whatever its script does."""
+    left_out = _iter_left_out(scenario, scenario.to_dict(), "")
+    unsupported = {key: value for key, value in left_out if not is_within(key, UNCARRIED)}
+    if scenario.mesh.shards > 1:
+        # FSDP2 only casts what it sends. Between replicas, the optimizer applies wire.grads.
+        kinds = ("params",) if scenario.mesh.replicas > 1 else ("params", "grads")
+        codecs = {kind: scenario.codecs[kind] for kind in kinds}
+        unsupported |= {f"wire.{kind}": x for kind, x in codecs.items() if not isinstance(get_cached_codec(x), Cast)}
+    if unsupported:
+        key, value = next(iter(unsupported.items()))
+        raise InputError(
+            f"{key}: got {value!r}, which a real job cannot apply; expected the settings {dict.fromkeys(unsupported)} "
+            "to train without it"
+        )
+    if scenario.optimizer.ascent_radius:
+        raise InputError(
+            f"optimizer: got {scenario.optimizer.name}, which needs a second gradient in each step; expected its base, "
+            f"{scenario.optimizer.unwrap().name}, in the settings"
+        )
+    patterns = getattr(scenario.workload, "split", ()) if scenario.optimizer.unwrap().by_matrix else ()
+    for name, _ in model.named_parameters():
+        if any(fnmatchcase(name, f"*{pattern}") for pattern in patterns):  # a wrapper prefixes the names
+            raise InputError(
+                f"workload.split: got the fused weight {name!r}, which the optimizer would update as one matrix; "
+                "expected a model with separate weights, or the settings {'workload.split': {}}"
+            )
+
+
+def list_uncarried_settings(scenario: Scenario, optimizer: RuleOptimizerBase, model: nn.Module) -> list[str]:
     """Return ``KEY=VALUE: reason`` for each setting of a simulated run that the real ``optimizer`` does not apply."""
     changed: dict[str, list[str]] = defaultdict(list)
     for key, value in _iter_left_out(scenario, scenario.to_dict(), ""):
-        section = next((one for one in UNCARRIED if f"{key}.".startswith(f"{one}.")), key)
+        section = next(one for one in UNCARRIED if is_within(key, [one]))
         changed[section] += [f"{name}={x}" for name, x in flatten_config({key: value}).items() if x is not None]
-    notes = [f"{', '.join(own) or key}: {UNCARRIED.get(key, _IGNORED)}" for key, own in changed.items()]
-    return notes + [f"{key}={value}: {reason}" for key, value, reason in _compare_with_job(scenario, optimizer)]
+    notes = [f"{', '.join(own) or key}: {UNCARRIED[key]}" for key, own in changed.items()]
+    found = [*_compare_with_job(scenario, optimizer), *_compare_with_fsdp(scenario, model)]
+    return notes + [f"{key}={value}: {reason}" for key, value, reason in found]
 
 
 def _iter_left_out(section: Settings, data: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
@@ -100,14 +128,10 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
     found: list[tuple[str, Any, str]] = []
     mesh = Origin.from_stacks(optimizer._cache.stacks)
     names = optimizer._builder.names
-    if scenario.optimizer.ascent_radius:
-        found.append(("optimizer.name", scenario.optimizer.name, f"only its base, {optimizer.rule.name}, steps"))
-    if mesh.replicas != scenario.mesh.replicas:
+    if (mesh.replicas > 1) != (scenario.mesh.replicas > 1):
         found.append(("mesh.replicas", scenario.mesh.replicas, f"the model has {mesh.replicas} so far"))
     if dtypes := {str(x.dtype) for x in names if x.requires_grad and x.dtype != scenario.torch_dtype}:
         found.append(("dtype", scenario.dtype, f"the model has weights in {', '.join(sorted(dtypes))}"))
-    if scenario.wire.grads is not None and mesh.shards > 1:
-        found.append(("wire.grads", scenario.wire.grads, f"within a replica, {_BY_FSDP}"))
     if scenario.lr_schedule.scaling != "none":
         found.append(
             ("lr_schedule.scaling", scenario.lr_schedule.scaling, "it follows the scenario's batch, not the job's")
@@ -121,7 +145,18 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
         for key, value in {"in_turn": True, "communicators": optimizer._communicators}.items():
             if getattr(overlap, key, value) != value:
                 found.append((f"overlap.{key}", getattr(overlap, key), f"the job has {value}"))
-    for pattern, decay in scenario.weight_decay_groups.items():
-        if not any(fnmatchcase(name, pattern) for name in names.values()):
-            found.append((f"weight_decay_groups[{pattern!r}]", decay, "it matches none of the model's parameters"))
     return found
+
+
+def _compare_with_fsdp(scenario: Scenario, model: nn.Module) -> Iterator[tuple[str, Any, str]]:
+    """Yield (key, value, reason) for the codecs of ``scenario`` that differ from the dtypes that FSDP2 sends."""
+    policies = [group.mp_policy for group in list_fsdp_groups(model)]
+    sent = {
+        "params": {one.param_dtype for one in policies},
+        "grads": {one.reduce_dtype or one.param_dtype for one in policies},
+    }
+    for kind, dtypes in sent.items():
+        if (codec := getattr(scenario.wire, kind)) is not None:
+            wanted = getattr(get_cached_codec(codec), "dtype", None)
+            if any((dtype or scenario.torch_dtype) != wanted for dtype in dtypes):
+                yield f"wire.{kind}", codec, "within a replica, FSDP2 sends the dtype of its MixedPrecisionPolicy"

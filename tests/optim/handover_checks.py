@@ -13,6 +13,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from simdist.errors import InputError
 from simdist.optim import OrthDion
 from tests.optim.cases import SETTINGS, Net, compute_loss, train
 from tests.optim.rank_checks import make_sharded
@@ -73,6 +74,18 @@ def list_warnings(change, step):
     return [str(one.message) for one in caught]
 
 
+def start_apart():
+    """Return the error of a first step for which the first rank has other weights."""
+    model = Net()
+    optimizer = OrthDion(model, replicas=model, **SETTINGS)
+    model.head.bias.data.add_(1e-9 * (dist.get_rank() == 0))
+    try:
+        train(model, optimizer, [dist.get_rank()], [0])
+    except InputError as error:
+        return str(error)
+    return None
+
+
 def compute_norm(mesh):
     model = make_sharded(mesh)
     optimizer = OrthDion(model, replicas=model, **SETTINGS)
@@ -120,7 +133,7 @@ def main(folder):
         "hsdp": observe_turns(make_sharded(mesh)),
         "sharded later": shard_later(mesh),
         "scale": overflow_on_one_rank(),
-        "other start": list_warnings(lambda model, _: model.head.bias.data.add_(1e-9), 0),
+        "other start": start_apart(),
         "other rate": list_warnings(lambda _, optimizer: optimizer.param_groups[0].update(lr=0.01), 2),
         "norm": compute_norm(mesh),
         "files": measure_files(),

@@ -37,10 +37,10 @@ def test_every_scaler_sees_an_overflow_on_one_replica(ranks):
 
 
 def test_weights_that_differ_are_reported_with_their_likely_cause(ranks):
-    assert "same seed" in ranks[0]["other start"][0]
+    assert "same seed" in ranks[0]["other start"]
     [message] = ranks[0]["other rate"]
     assert "learning rate" in message
-    assert ranks[1]["other start"] == ranks[1]["other rate"] == []
+    assert (ranks[1]["other start"], ranks[1]["other rate"]) == (None, [])
 
 
 def test_all_ranks_get_the_mean_of_the_replicas_gradient_norms(ranks):

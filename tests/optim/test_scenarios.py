@@ -1,7 +1,9 @@
 """``build_optimizer`` makes a scenario's updates and sends its bytes, or names the settings that it leaves out."""
 
 import copy
+import re
 import sys
+import warnings
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -9,10 +11,18 @@ from unittest import mock
 
 import pytest
 import torch
+from torch.distributed.fsdp import MixedPrecisionPolicy
 
 import simdist
 from simdist.errors import InputError, ProgramError
-from simdist.optim import RuleOptimizer, buckets, build_optimizer, scenario_optimizer, uncarried_settings
+from simdist.optim import (
+    RuleOptimizer,
+    buckets,
+    build_optimizer,
+    process_groups,
+    scenario_optimizer,
+    uncarried_settings,
+)
 from simdist.optimizers import Rule
 from simdist.scenario.loading import override
 from tests.optim import scenario_checks
@@ -88,17 +98,72 @@ def test_a_private_scenario_is_rejected_unless_privacy_is_removed():
     build_optimizer(scenario, make_model().float(), {"privacy": None})
 
 
-def test_a_setting_is_named_unless_it_is_declared_as_carried(monkeypatch):
+def test_a_setting_is_rejected_unless_it_is_declared(monkeypatch):
     monkeypatch.setattr(uncarried_settings, "CARRIED", set(uncarried_settings.CARRIED) - {"schedule.every"})
-    with pytest.warns(UserWarning, match=r"over:\s+schedule.every=2: .*$"):
+    with pytest.raises(InputError, match=r"schedule.every: got 2"):
         build_optimizer(make_single("muloco"), make_model(), {"schedule.every": 2})
+
+
+@pytest.mark.parametrize(
+    ("settings", "remedy"),
+    [
+        ({"wire.vectors": "fp32"}, {"wire.vectors": None}),
+        ({"wire.params": "int8", "mesh.shards": 2}, {"wire.params": None}),
+        ({"wire.grads": "int8", "mesh.shards": 2}, {"wire.grads": None}),
+        (
+            {"compression.shards": {"name": "error_feedback", "codec": "int8"}, "mesh.shards": 2},
+            {"compression.shards": None},
+        ),
+        ({"workload.split": {"1.weight": 2}}, {"workload.split": {}}),
+        ({"weight_decay_groups": {"missing": 0.1}}, None),
+        ({"optimizer": {"name": "sam", "base": scenario_checks.ADAMW}}, None),
+    ],
+    ids=str,
+)
+def test_a_setting_without_which_the_job_is_another_method_is_rejected(settings, remedy):
+    scenario = make_single("global clipping", **settings)
+    with pytest.raises(InputError, match=f"^{next(iter(settings))}: got") as caught:
+        build_optimizer(scenario, make_model())
+    if remedy:
+        assert str(remedy) in str(caught.value)
+        build_optimizer(scenario, make_model(), remedy)
+
+
+@pytest.mark.parametrize(("name", "pattern"), [("global clipping", "*.qkv.weight"), ("replica clipping", "1.weight")])
+def test_a_split_that_changes_no_update_is_accepted(name, pattern):
+    build_optimizer(make_single(name), make_model(), {"workload.split": {pattern: 2}})
+
+
+@pytest.mark.parametrize(
+    ("param_dtype", "reduce_dtype", "named"),
+    [
+        (torch.bfloat16, torch.float32, []),
+        (torch.bfloat16, None, ["wire.grads"]),
+        (None, torch.float32, ["wire.params"]),
+    ],
+)
+def test_a_cast_is_named_only_if_fsdp_sends_another_dtype(monkeypatch, param_dtype, reduce_dtype, named):
+    group = SimpleNamespace(mp_policy=MixedPrecisionPolicy(param_dtype, reduce_dtype))
+    monkeypatch.setattr(uncarried_settings, "list_fsdp_groups", lambda _: [group])
+    settings = {"wire.params": "bf16", "wire.grads": "fp32", "mesh.shards": 2}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        build_optimizer(make_single("replica clipping"), make_model(), settings)
+    assert re.findall(r"(wire\.\w+)=", "".join(str(one.message) for one in caught)) == named
+
+
+def test_a_process_group_that_comes_after_the_optimizer_is_an_error(monkeypatch):
+    model = make_model()
+    optimizer, _ = build_optimizer(make_single("replica clipping"), model)
+    monkeypatch.setattr(process_groups, "dist", SimpleNamespace(is_initialized=lambda: True, get_world_size=lambda: 2))
+    with pytest.raises(InputError, match="before the process group"):
+        take_steps(model, optimizer, [1])
 
 
 @pytest.mark.parametrize(
     "settings",
     [
         {"accumulate": 2},
-        {"workload.split": {"*.weight": 2}},
         {"workload.unreached": ["*.bias"]},
         {"workload.lora": 2},
         {"dtype": "float32"},
@@ -106,7 +171,6 @@ def test_a_setting_is_named_unless_it_is_declared_as_carried(monkeypatch):
         {"evaluation.ema": 0.9},
         {"precision.param_dtype": "bfloat16"},
         {"schedule.offload": True},
-        {"weight_decay_groups": {"missing": 0.1}},
         {"lr_schedule.scaling": "sqrt", "lr_schedule.reference_batch": 8},
     ],
     ids=str,
@@ -263,11 +327,12 @@ def test_unequal_counters_are_no_single_number():
         optimizer.step()
 
 
-def test_milestones_that_stay_behind_in_a_longer_job_are_named():
+def test_milestones_that_stay_behind_in_a_longer_job_are_rejected():
     scenario = make_single("replica clipping", lr_schedule={"shape": "step", "milestones": [3]})
     build_optimizer(scenario, make_model())
     build_optimizer(scenario, make_model(), {"steps": 600, "lr_schedule.milestones": [300]})
-    with pytest.warns(UserWarning, match=r"lr_schedule.milestones=\[3\]"):
+    build_optimizer(scenario, make_model(), {"steps": 600, "lr_schedule.milestones": [3]})
+    with pytest.raises(InputError, match=r"lr_schedule.milestones: got \[3\]"):
         build_optimizer(scenario, make_model(), {"steps": 600})
 
 

@@ -151,7 +151,7 @@ class CoupledSGD(rules.SGD):
     couples_stacks: ClassVar[bool] = True
 
     async def prepare_step(self, inputs, worker):
-        raise AssertionError("the warning is out of date")
+        raise AssertionError("the error is out of date")
 
 
 class ClosureSGD(CoupledSGD):
@@ -167,8 +167,6 @@ class ClosureSGD(CoupledSGD):
         (rules.Muon(lr=0.1, auxiliary=CoupledSGD(lr=0.1)), "prepare_step"),
     ],
 )
-def test_rule_whose_preparation_is_skipped_warns_once_and_steps(rule, method):
-    model = Net()
-    with pytest.warns(UserWarning, match=f"sgd: .*{method}") as caught:
-        train(model, RuleOptimizer(model, rule, roles=SETTINGS["roles"]), [0])
-    assert len(caught) == 1
+def test_rule_whose_preparation_would_be_skipped_is_rejected(rule, method):
+    with pytest.raises(InputError, match=f"got sgd, .*{method}"):
+        RuleOptimizer(Net(), rule, roles=SETTINGS["roles"])
