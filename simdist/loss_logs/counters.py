@@ -243,7 +243,11 @@ def convert_unit(selection: Selection, series: Series, batch: Batch, trust_batch
 
 
 def review_steps(selection: Selection, axis: Axis, batch: Batch) -> None:
-    """Add a note if the samples in a file without tokens contradict the plan, or if nothing confirms a vague axis."""
+    """Check the samples in a file without tokens against the plan, and add a note if nothing confirms a vague axis.
+
+    Raises:
+        BatchMismatchError: if the samples per step are not the plan's.
+    """
     table = selection.table
     for name in (name for name in list_counters(selection) if counts_samples(get_metric(name))):
         samples = table.try_parse_counts(name)
@@ -253,9 +257,11 @@ def review_steps(selection: Selection, axis: Axis, batch: Batch) -> None:
         if batch.samples and is_cumulative:
             size = np.ptp(samples[both]) / np.ptp(axis.positions[both])
             if not np.isclose(size, batch.samples, rtol=0.02):
-                table.notes.append(
-                    f"{name!r} shows {size:,.6g} samples per step, but the plan has {batch.samples:,}, so its time and "
-                    f"bytes are not this run's; {_advise_batch(axis, size / batch.samples, batch.accumulate or 1)}"
+                hint = f". If {axis.column!r} counts micro-batches, name it 'micro_step'" if axis.origin is None else ""
+                raise BatchMismatchError(
+                    f"{table.source}: got {size:,.6g} samples per step in {name!r}; expected the plan's "
+                    f"{batch.samples:,}{hint}",
+                    round((batch.tokens or 0) * size / batch.samples),
                 )
             return
     words = set(split_words(get_metric(axis.column)))
@@ -263,10 +269,3 @@ def review_steps(selection: Selection, axis: Axis, batch: Batch) -> None:
         table.notes.append(
             f"assumed that {axis.column!r} counts optimizer steps; if it counts micro-batches, name it 'micro_step'"
         )
-
-
-def _advise_batch(axis: Axis, factor: float, accumulate: int) -> str:
-    needed = factor * accumulate
-    advice = f"--set accumulate={needed:.0f}" if needed.is_integer() else "workload.batch and the mesh"
-    doubt = f"unless {axis.column!r} counts micro-batches, " if axis.origin is None and needed == 1 else ""
-    return f"{doubt}match the curve with {advice}"

@@ -197,9 +197,8 @@ def test_samples_and_micro_batches_are_converted(read, parts):
 
 def test_other_batch_of_a_log_is_reported(read):
     half = {"tokens": 400, "samples_per_step": 4, "accumulate": 2}
-    assert "--set accumulate=4" in read(LOGS["Megatron"], **half).notes[0]
     monitor = (write_log("{samples},{loss}", "", "step,train_loss\n"), "Train_Samples_train_loss.csv")
-    for source in ((LOGS["nanoGPT"],), monitor):
+    for source in ((LOGS["nanoGPT"],), (LOGS["Megatron"],), monitor):
         with pytest.raises(BatchMismatchError) as error:
             read(*source, **half)
         assert error.value.tokens_per_step == 800
