@@ -9,7 +9,7 @@ Changing a selector resets its section to the new class's defaults before the ot
 classes share keep their values, and only if those differ from the old class's defaults (network: bandwidth, latency,
 collectives, mode; compute: the software's settings, mfu, mbu, contention, codec, speeds, stragglers, and tf32 if
 supported). Optimizers share no keys, because a learning rate does not transfer. An engine keeps every setting that it
-supports, and a note names the others.
+supports.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from pydantic import BaseModel
 from simdist.errors import InputError, SimdistError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.files.yaml_io import parse_yaml
-from simdist.machine.terminal import print_notice
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.stored_models import keep_attached_config
@@ -158,20 +157,11 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
     changed = validate_settings(type(scenario), data)
-    if "engine.name" in changes and "engine" not in changes:
-        _report_dropped_settings(cast("Scenario", scenario).engine, cast("Scenario", changed).engine, changes)
     if changes.keys() & {"compute", "compute.device", "compute.tf32"} == {"compute.device"} and scenario.compute.tf32:
         changed = override(changed, {"compute.tf32": "tf32" in changed.compute.sheet.peaks})
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
     return keep_attached_config(scenario, changed)
-
-
-def _report_dropped_settings(old: BaseModel, new: BaseModel, changes: Mapping[str, Any]) -> None:
-    """Name the engine's settings that have lost their values, other than by ``changes``."""
-    lost = {f"engine.{key}": value for key, value in old if value != getattr(new, key)}
-    if dropped := ", ".join(f"{key}={value}" for key, value in lost.items() if key not in changes):
-        print_notice(f"note: dropped {dropped}, which engine.name={changes['engine.name']} lacks")
 
 
 def has_default_steps(scenario: Scenario | Conditions) -> bool:

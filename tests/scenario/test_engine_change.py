@@ -1,6 +1,4 @@
-"""Choosing another engine keeps the settings that it supports, and names the others."""
-
-import re
+"""Choosing another engine keeps the settings that it supports."""
 
 import pytest
 
@@ -26,4 +24,4 @@ def test_a_new_engine_keeps_what_it_supports(old, new, dropped, capsys):
     scenario = Scenario.from_dict(base | {"mesh": {"replicas": 2}, "engine": COMMON | old})
     engine = override(scenario, {f"engine.{key}": value for key, value in new.items()}).engine
     assert engine == type(engine)(**{key: x for key, x in (COMMON | old | new).items() if key not in dropped})
-    assert re.findall(r"engine\.(?!name)(\w+)=", capsys.readouterr().err) == dropped
+    assert not capsys.readouterr().err
