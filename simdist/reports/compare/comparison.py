@@ -6,6 +6,7 @@ target or other times.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
@@ -19,7 +20,7 @@ import numpy as np
 from simdist.errors import InputError
 from simdist.reports.compare.assumptions import describe_unshown_retimings, select_retimings
 from simdist.reports.compare.budgets import merge_budgets, read_study_target
-from simdist.reports.compare.conditions import Difference
+from simdist.reports.compare.conditions import MODEL, TOKENS, Difference
 from simdist.reports.compare.fastest_ranges import FastestRange, add_significance, find_fastest_ranges
 from simdist.reports.compare.interpolation import TimeCurve
 from simdist.reports.compare.link_map import LinkMap
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
 MAX_SHOWN_METHODS = 10
 #: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
+_MIXED_PROBLEMS_RULE = "the methods ran on different models or hardware; --target LOSS compares them as they are"
 
 
 class StepLimit(Protocol):
@@ -176,8 +178,18 @@ class ComparisonData:
 
     @cached_property
     def final_loss_verdict(self) -> Verdict | None:
-        """The ranking by final loss, or None if no run has one or the methods were trained on different data."""
-        return rank_methods(self.final_losses).at() if self.final_losses and not self.mixes_data else None
+        """The ranking by final loss, or None if no run has one or :attr:`ranks_final_losses` is false."""
+        return rank_methods(self.final_losses).at() if self.final_losses and self.ranks_final_losses else None
+
+    @property
+    def ranks_final_losses(self) -> bool:
+        """Whether the methods trained the same model on equally much of the same data."""
+        return not (self.mixes_data or any(one.condition in (MODEL, TOKENS) for one in self.differences))
+
+    @property
+    def mixes_problems(self) -> bool:
+        """Whether the methods ran on different models or hardware, so that only a given target names a winner."""
+        return any(one.changes_problem for one in self.differences)
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:
@@ -604,4 +616,9 @@ def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Seq
         chosen = choose_target(best, target, baseline.runs if baseline and len(methods) > 1 else ())
     shared = share_target(methods, chosen)
     default = None if shared is chosen else chosen
-    return Comparison(runs, methods, methods, collect_timings(best), shared, baseline=baseline, baseline_target=default)
+    timings = collect_timings(best)
+    comparison = Comparison(runs, methods, methods, timings, shared, baseline=baseline, baseline_target=default)
+    if shared.exists and not shared.by_hand and comparison.data.mixes_problems:
+        withheld = Target(math.nan, shared.kind, _MIXED_PROBLEMS_RULE)
+        return replace(comparison, target=withheld, baseline_target=None)
+    return comparison

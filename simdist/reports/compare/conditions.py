@@ -69,6 +69,8 @@ TUNING = Condition("tuning", (), "Tune all methods until their best values lie i
 TIMING = Condition("timing", ("network", "compute", "overlap"), "Align them with {option} {key}=VALUE.")
 #: All conditions, in the order in which their differences are stated.
 CONDITIONS = (TIMING, MODEL, BATCH, TOKENS, OVERLAP, CONNECTIONS, LAYOUT, AUXILIARY_RATE, TUNING)
+#: The timing settings that belong to a method and its placement. All others describe the hardware.
+_METHOD_TIMING_KEYS = ("overlap", "network.collectives", "network.site_size", "network.site_sizes")
 
 
 class Amount(NamedTuple):
@@ -97,6 +99,13 @@ class Difference(NamedTuple):
 
     condition: Condition
     values: Mapping[str, Mapping[str, str]]
+
+    @property
+    def changes_problem(self) -> bool:
+        """Whether the methods ran on other models or hardware, so that a lead would say nothing about them."""
+        if self.condition is TIMING:
+            return not all(is_within(key, _METHOD_TIMING_KEYS) for key in self.values)
+        return self.condition is MODEL
 
     def describe(self, option: str = "--retime") -> str:
         """Return the sentences that name the difference and its remedy."""

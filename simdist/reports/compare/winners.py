@@ -24,7 +24,7 @@ def count_choices(comparison: Comparison) -> int:
     if not comparison.has_simulated_time:
         return 0
     if comparison.lacks_losses:
-        return len(comparison.shown)
+        return 0 if comparison.data.mixes_problems else len(comparison.shown)
     return len(comparison.reaching) + bool(comparison.one_site) if comparison.target.exists else 0
 
 

@@ -313,6 +313,8 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
 
 def _describe_steps(comparison: Comparison) -> str:
     """State the shortest step time at the lowest and the highest bandwidth, and which methods have it."""
+    if comparison.data.mixes_problems:
+        return "Step times are not ranked"
     networks = [*comparison.data.step_seconds]
     by_leaders = dict[str, list[str]]()
     for place, at in {networks[0]: 0, networks[-1]: -1}.items():
@@ -368,7 +370,7 @@ def _format_log_time(log_seconds: float) -> str:
 def _describe_losses(comparison: Comparison) -> str:
     verdict = comparison.data.final_loss_verdict
     loss = f"final {comparison.final_kind} loss"
-    if comparison.data.mixes_data:
+    if not comparison.data.ranks_final_losses:
         return "Final losses are not ranked"
     if verdict is None:
         has_diverged = any(run.diverged for run in comparison.shown_runs)

@@ -10,10 +10,12 @@ import pytest
 
 import simdist
 from simdist.commands.report_command import report_command
-from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.comparison import Comparison, compare
 from simdist.reports.compare.conditions import BATCH, CONDITIONS, Amount, Difference, Rival, find_differences
+from simdist.reports.compare.winners import list_winners
 from simdist.reports.figures import comparison as figures
 from simdist.reports.page import html_report
+from simdist.reports.page.headline import state_conclusion
 from simdist.studies.comparison import build_comparison
 from tests.reports.page.planned_runs import plan_run, retime_to_target
 from tests.reports.page.repeated_reports import print_latex, share_one_site_plans
@@ -38,7 +40,7 @@ ADVANTAGES = {
 FUSED_DEVICE = {"compute.device": "custom", "compute.peak_flops": 1e11}
 
 
-def collect_outputs(folder, capsys, monkeypatch):
+def collect_outputs(folder, capsys, monkeypatch, target):
     """Return the report's data, and by output the text that a reader of only that output would see first."""
     drawn = []
 
@@ -50,12 +52,12 @@ def collect_outputs(folder, capsys, monkeypatch):
     share_one_site_plans(monkeypatch)
     monkeypatch.setattr(html_report, "draw_all", draw_one_figure)
     capsys.readouterr()
-    data = report_command([folder], None, csv=folder / "csv")
+    data = report_command([folder], None, csv=folder / "csv", target=target)
     text = " ".join(capsys.readouterr().out.split())
     page = html.unescape(re.search(r'<div id="conclusion">(.*?)</div>', (folder / "report.html").read_text(), re.S)[1])
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        simdist.load(folder).time_to_target()
+        simdist.load(folder).time_to_target(target)
     print_latex([folder])
     latex = capsys.readouterr()
     table = folder / "csv" / "conditions.csv"
@@ -94,7 +96,9 @@ def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, c
     runs = {label: plan_run(tmp_path, label, rates[label], **settings) for label, settings in sides.items()}
     if condition == "tuning":
         plan_run(tmp_path / "tuned", labels[0], 0.01, **sides[labels[0]], **{"optimizer.lr": 0.5})
-    data, outputs, names = collect_outputs(tmp_path, capsys, monkeypatch)
+    # Methods on different models or hardware are timed only to a target that the user gives.
+    target = 3.0 if condition in ("model and data", "timing") else None
+    data, outputs, names = collect_outputs(tmp_path, capsys, monkeypatch, target)
 
     if condition is None:
         assert data["unequal_conditions"] == []
@@ -173,6 +177,38 @@ def test_a_stored_difference_counts_only_where_it_has_an_effect(write_run, tmp_p
     write_run("b", optimizer="muon", **second)
     found = [name for difference in compare([tmp_path]).data.differences for name in difference.values]
     assert found == ([quantity] if quantity else [])
+
+
+@pytest.mark.parametrize(
+    ("advantage", "by_time", "by_loss"),
+    [
+        ({}, True, True),
+        ({"network": {"latency": 1e-6}}, False, True),
+        ({"settings": {"compute": {"device": "h100"}}}, False, True),
+        ({"network": {"collectives": "nccl"}}, True, True),
+        ({"settings": {"workload.tied": True}}, False, False),
+        ({"settings": {"accumulate": 2}}, True, False),
+    ],
+    ids=str,
+)
+def test_no_winner_is_named_by_what_an_advantage_decides(write_run, tmp_path, advantage, by_time, by_loss):
+    write_run("a", settings={"workload.tied": False})
+    settings = {"workload.tied": False, **advantage.get("settings", {})}
+    write_run("b", optimizer="muon", floor=0.5, **{**advantage, "settings": settings})
+    comparison = compare([tmp_path])
+    conclusion = state_conclusion(comparison)
+    assert bool(list_winners(comparison)) == ("fastest" in conclusion) == by_time
+    assert (comparison.data.final_loss_verdict is not None) == ("has the lowest" in conclusion) == by_loss
+    assert list_winners(compare([tmp_path], 2.0))
+
+
+@pytest.mark.parametrize(("network", "is_ranked"), [({}, True), ({"latency": 1e-6}, False)])
+def test_steps_on_different_hardware_are_not_ranked(write_run, tmp_path, monkeypatch, network, is_ranked):
+    write_run("a")
+    write_run("b", optimizer="muon", network=network)
+    monkeypatch.setattr(Comparison, "lacks_losses", True)
+    comparison = compare([tmp_path])
+    assert bool(list_winners(comparison)) == ("shortest step" in state_conclusion(comparison)) == is_ranked
 
 
 @pytest.mark.parametrize(("best", "expected"), [(0.02, None), (0.04, "up to the edge of the grid")])
