@@ -79,8 +79,7 @@ def report(
             or, if only one method or a minority reaches that, to the lowest loss that they share.
         by: dotted config keys by which runs are grouped into the compared methods. Defaults to all keys except the seed
             and tuned hyperparameters.
-        settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each
-            method needs to keep its devices busy.
+        settings: overrides of ``network``, ``compute`` and ``overlap`` keys, under which the runs are retimed.
         sites, gpus_per_site, link, cluster: other sites on which to show the runs; see :func:`simdist.run`.
         retime: dotted timing keys and the values at which to retime and show the runs.
         figure_width: the printed width of the figures: ``"column"``, inches, or a length such as ``"84mm"``.
@@ -105,6 +104,10 @@ def report(
         return write_real_size_report(planned, folder, inches)
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
     networks = normalize_grid(retime or {}, "retime")
+    if settings and not placement:
+        if isinstance(runs, Run | Study) and describe_request([runs] if isinstance(runs, Run) else runs)["requested"]:
+            raise InputError("settings: got them for retimed runs; expected them in the call of retime()")
+        networks = {key: [value] for key, value in settings.items()} | networks
     request: dict[str, Any] = {"retime": networks}
     with ExitStack() as stack:
         if placement or networks:

@@ -43,7 +43,7 @@ from simdist.reports.summary_tables.utilization import UtilizationTable
 from simdist.scenario.overrides import parse_set
 from simdist.storage.labels import list_labels, quote_label
 from simdist.storage.migration.recordings import MISSING_COSTS_NOTE
-from simdist.studies.comparison import build_comparison, note_partial_settings
+from simdist.studies.comparison import build_comparison
 from simdist.studies.report_cache import load_utilization
 
 #: Tables printed by ``--verbose``.
@@ -74,7 +74,7 @@ def report_command(
     """Write the report, print its summary, and return the data of all its tables.
 
     Args:
-        changes: ``KEY=VALUE`` overrides for the table of the bandwidth that each method needs to keep its devices busy.
+        changes: ``KEY=VALUE`` overrides under which the runs were retimed. They title the required bandwidths.
         shown: formats a path for display.
         target: the loss for time-to-target comparisons; chosen automatically if None.
         group_by: comma-separated config keys by which runs are grouped into methods; defaults to all keys that are not
@@ -99,13 +99,11 @@ def report_command(
     inches = parse_figure_width(figure_width, "--figure-width")
     limit = parse_time_limit(time, "--time")
     comparison = build_comparison(paths, target, split_keys(group_by), trusted, retime=retime, explained=True)
-    comparison = _limit_time(note_partial_settings(comparison, parse_set(changes)), limit)
+    comparison = _limit_time(comparison, limit)
     folder = choose_report_folder(paths, out)
     tabulate = partial(load_utilization, comparison, parse_set(changes))
     if figures is not None:
         wanted = [name.strip() for name in figures.split(",")]
-        if changes and "computing_vs_bandwidth" not in wanted:
-            raise InputError(f"--set changes only the figure computing_vs_bandwidth; got --figure {figures}")
         files = [*map(shown, write_figures(draw_selected(comparison, wanted, tabulate, inches), folder))]
         print("\n".join(f"Figure: {file} (also .svg and .pdf)" for file in files))
         _print_caveats(comparison, with_conditions=True)
@@ -128,7 +126,7 @@ def report_command(
         else:
             source = shlex.join(map(shown, originals or paths))
             _print_summary(replace(comparison, source=source, shared=comparison.data), verbose)
-        if verbose or changes:  # --set affects only the table of required bandwidths
+        if verbose or changes:
             names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
         print()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,7 +27,7 @@ from simdist.reports.simulation.one_site_plan import OneSitePlan
 from simdist.reports.simulation.report_bottlenecks import find_bottlenecks
 from simdist.reports.simulation.run_simulator import RunSimulator
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.retime.inputs import list_read_folders, read_shown_config
+from simdist.runs.retime.inputs import list_read_folders
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.settings.named_config import to_plain_data
@@ -185,19 +184,6 @@ def _start_explaining(
         return replace(add_bottlenecks(), alternatives=[*asked, *usual])
 
     return finish
-
-
-def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:
-    """Add a note if ``--set`` gives timing settings that the comparison's times do not have."""
-    with suppress(InputError), block_scenario_imports(changes):  # the table of required bandwidths reports errors
-        shown = map(read_shown_config, comparison.first_runs.values() if changes else ())
-        if all(override(settings, changes) == settings for settings in shown):
-            return comparison
-    note = (
-        f"{', '.join(format_changes(changes))} applies only to utilization and the bandwidth needed for it. Give it "
-        "with --retime to change the conclusion and all other times."
-    )
-    return replace(comparison, notes=[*comparison.notes, note])
 
 
 def _describe_requested(comparison: Comparison, other: Comparison) -> Alternative:

@@ -250,7 +250,7 @@ def report(
     """Compare methods and write an HTML report with figures.
 
     With --model, --set changes the plans, and -v, --retime, --figure and --time do not apply. Without --model,
-    --network or cluster options, --set changes only the bandwidth that each method needs.
+    --set retimes the runs.
     """
     from simdist.commands.report_command import report_command
     from simdist.planner.cache_entries import caching_recordings
@@ -298,6 +298,8 @@ def report(
                 figure_width=figure_width,
             )
         folders = sources
+        if not (placement or network):
+            networks = {key: [value] for key, value in parse_set(changes or []).items()} | networks
         if placement or networks or network:
             out = choose_report_folder(sources, out)
             stack.enter_context(lock_report_folder(out))  # another report would replace the copies of the runs

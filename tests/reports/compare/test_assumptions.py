@@ -6,7 +6,10 @@ from dataclasses import replace
 import pytest
 
 import simdist
-from simdist.errors import RunError
+from simdist.api import reporting
+from simdist.commands import report_command
+from simdist.commands.cli import app
+from simdist.errors import InputError, RunError
 from simdist.reports.compare.assumptions import find_subjects, flatten_assumptions
 from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.conditions import TIMING
@@ -16,7 +19,7 @@ from simdist.reports.page.headline import state_conclusion
 from simdist.reports.page.html_report import _commands, build_report_data
 from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
 from simdist.storage.run_reader import read_run
-from simdist.studies.comparison import build_comparison, note_partial_settings
+from simdist.studies.comparison import build_comparison
 from tests.reports.page.planned_runs import plan_run, retime_to_target
 
 RATES = (1e7, 1e9)
@@ -87,12 +90,22 @@ def test_requested_settings_replace_the_stored_ones_in_every_table(tmp_path):
     assert describe_experiment(build_comparison([tmp_path / "stored"]))["Overlap"] == "none"
 
 
-def test_set_says_that_it_does_not_change_the_conclusion(tmp_path):
+@pytest.mark.parametrize("caller", ["command", "python"])
+def test_set_changes_the_conclusion(tmp_path, monkeypatch, caller):
     plan_run(tmp_path, "AdamW")
-    comparison = build_comparison([tmp_path])
-    [note] = note_partial_settings(comparison, {"overlap.policy": "fsdp"}).notes
-    assert "overlap.policy=fsdp" in note
-    assert not note_partial_settings(comparison, {"overlap.policy": "none"}).notes
+    built = []
+    monkeypatch.setattr(reporting, "write_report", lambda comparison, *_: built.append(comparison))
+    monkeypatch.setattr(report_command, "write_report", lambda comparison, *_: built.append(comparison) or tmp_path)
+    if caller == "python":
+        settings = {"network.latency": "70ms"}
+        with pytest.raises(InputError, match="retimed runs"):
+            simdist.report(simdist.load(tmp_path).retime({"overlap.policy": "fsdp"}), settings=settings)
+        simdist.report(simdist.load(tmp_path), settings=settings, retime={"overlap.policy": ["fsdp"]})
+    else:
+        with pytest.raises(SystemExit):
+            app(["report", str(tmp_path), "--set", "network.latency=70ms", "--retime", "overlap.policy=fsdp"])
+    [run] = built[0].runs
+    assert (run.conditions["network"]["latency"], run.conditions["overlap"]["policy"]) == ("70ms", "fsdp")
 
 
 def test_a_run_at_the_former_default_mfu_has_the_others_retimed_alike(tmp_path):

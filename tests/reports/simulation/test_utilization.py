@@ -400,14 +400,14 @@ def test_the_report_prints_draws_and_saves_the_tables(
     irregular = {"schedule": "async_server", "mesh": {"replicas": 3}, "optimizer": {"name": "sgd", "lr": 0.01}}
     trained(tmp_path / "sweep" / "irregular", **irregular)
     with pytest.raises(SystemExit) as ended:
-        app(["report", str(tmp_path / "sweep"), "--set", "network.latency=1us"])
+        app(["report", str(tmp_path / "sweep"), "--verbose"])
     assert not ended.value.code
     printed = capsys.readouterr().out
     assert "Bandwidth needed" in printed
     assert re.search(r"SGD \+ asynchronous is not .*arrival order", " ".join(printed.split()))
     page = (tmp_path / "sweep" / "report.html").read_text()
     assert "SGD + asynchronous is not in the table" in page
-    table = tabulate_utilization(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})
+    table = tabulate_utilization(find_runs([tmp_path / "sweep"]))
     (row,) = table.rows
     figures = tmp_path / "sweep" / "figures"
     told = (figures / "bandwidths.md").read_text()
@@ -415,7 +415,7 @@ def test_the_report_prints_draws_and_saves_the_tables(
         assert f"<summary>{shown.title}</summary>" in page
         (cells,) = shown.texts
         assert all(f">{text}</td>" in page for text in cells)
-        assert f"| AdamW, network.latency=1us | {' | '.join(cells[1:])} |" in told
+        assert f"| AdamW | {' | '.join(cells[1:])} |" in told
     assert (figures / "computing_vs_bandwidth.png").exists()
     with (figures / "utilisation.csv").open() as file:
         lines = list(csv.DictReader(file))
