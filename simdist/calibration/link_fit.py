@@ -19,6 +19,7 @@ from simdist.calibration.result import Calibration, Comparison, build_topology, 
 from simdist.errors import InputError
 from simdist.files.iperf3_reader import Transfer
 from simdist.network.network import Network
+from simdist.network.route_latency import ONE_WAY, separate_hosts
 from simdist.settings.units import format_rate, format_size, format_time
 from simdist.storage.grouping import group_by
 
@@ -28,8 +29,6 @@ _DEFAULT_UDP_RATES = (0.99e6, 1.06e6)
 _MIN_WINDOW = 2**20
 #: Rates below this fraction of another count as different from it.
 _DIFFERENT = 0.8
-#: Settings that give two hosts their own link on topologies that group their hosts.
-_SEPARATING_KEYS = ("site_size", "server_size", "island_size")
 
 
 class _Test(NamedTuple):
@@ -55,7 +54,7 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
     """Fit ``network.bandwidth`` to iperf3's goodput and ``network.latency`` to ping's round trip.
 
     Args:
-        known: dotted keys that are kept. Without ``network.topology``, the two hosts are joined by a single link.
+        known: dotted keys that are kept. Without ``network.topology``, the latency is fitted for any topology.
 
     Raises:
         InputError: if iperf3 only sent UDP at its default rate, or the topology has no link that these keys set.
@@ -69,11 +68,6 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
             raise InputError("got a topology whose first two hosts are not joined by network.latency; expected another")
         latency = max(0.0, (max(round_trips.values()) - base) / (unit - base))
         settings["network.latency"] = format_time(latency)
-        if "network.topology" not in known:
-            notes.append(
-                "network.latency is half the round trip, which suits one link between sites. On star, two-level and "
-                "rail-optimised, a path has two links: calibrate with --set network.topology=NAME"
-            )
     if tests:
         slowest, related = _find_slowest(tests, max(round_trips.values(), default=0.0), notes)
         rate = slowest.rate / _build_network(known)[1]
@@ -89,6 +83,8 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
         Comparison(f"round trip to {target}", "s", seconds, _measure_round_trip(settings))
         for target, seconds in round_trips.items()
     ]
+    if round_trips and known.keys().isdisjoint(("network.latency", "network.topology")):
+        settings["network.latency"] += ONE_WAY
     return Calibration(settings, tuple(comparisons), tuple(notes))
 
 
@@ -206,11 +202,7 @@ def _fit_window(tests: Sequence[_Test], settings: Mapping[str, Any], notes: list
 def _build_network(settings: Mapping[str, Any]) -> tuple[Network, float]:
     """Return a network with one worker at each end of the link, and the goodput per unit of ``network.bandwidth``."""
     topology = build_topology({"network.topology": "line", **settings})
-    apart: dict[str, Any] = {key: 1 for key in _SEPARATING_KEYS if hasattr(topology, key)}
-    if hasattr(topology, "cards"):
-        apart["cards"] = None
-    separated = topology.model_copy(update={**apart, "workers_per_host": 1})
-    return separated.network(2), topology.efficiency * (topology.speed or 1)
+    return separate_hosts(topology).network(2), topology.efficiency * (topology.speed or 1)
 
 
 def _measure_round_trip(settings: Mapping[str, Any]) -> float:

@@ -5,12 +5,18 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.network.topology import Topology
 from simdist.settings.units import format_time
 
 #: A latency in seconds that dwarfs all others.
 _PROBE_LATENCY = 1e3
+#: Settings that give two hosts their own link on topologies that group their hosts.
+_SEPARATING_KEYS = ("site_size", "server_size", "island_size")
+#: Ends an override of ``network.latency`` that is the time from one host to another, over however many links.
+ONE_WAY = " one way"
 
 
 def count_latencies(topology: Topology, workers: int) -> float:
@@ -22,6 +28,14 @@ def count_latencies(topology: Topology, workers: int) -> float:
         return round(measure_longest_latency(probe, workers) / _PROBE_LATENCY, 2)
     except Exception:  # a user-defined topology may accept only certain latencies
         return 0.0
+
+
+def separate_hosts(topology: Topology) -> Topology:
+    """Return the topology with its first two workers at the two ends of a slow link."""
+    apart: dict[str, Any] = {key: 1 for key in _SEPARATING_KEYS if hasattr(topology, key)}
+    if hasattr(topology, "cards"):
+        apart["cards"] = None
+    return topology.model_copy(update={**apart, "workers_per_host": 1})
 
 
 def format_latency(topology: Topology, workers: int) -> str:

@@ -24,6 +24,7 @@ from simdist.errors import InputError, SimdistError
 from simdist.files.entry_points import is_entry_point_for
 from simdist.files.yaml_io import parse_yaml
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
+from simdist.network.route_latency import ONE_WAY, count_latencies, separate_hosts
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions
@@ -112,6 +113,10 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         profile = changed.compute.profile
         unmeasured = {"compute.profile": None} if profile and read_profile(profile).is_from_cpu else {}
         return override(changed, {"network.collectives": "nccl", **unmeasured})
+    if isinstance(latency := changes.get("network.latency"), str) and latency.endswith(ONE_WAY):
+        changed = override(scenario, {**changes, "network.latency": latency.removesuffix(ONE_WAY)})
+        links = count_latencies(separate_hosts(changed.network), 2) or 1
+        return override(changed, {"network.latency": changed.network.latency / links})
     indexed = {key: value for key, value in changes.items() if key.rpartition(".")[2].isdecimal()}
     # Apply list indices last: the list may be a default of a class that another key selects.
     if 0 < len(indexed) < len(changes):

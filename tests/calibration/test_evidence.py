@@ -192,7 +192,7 @@ def test_ping_is_read_in_any_language_and_code_page(tmp_path: Path, encoding: st
         reply = re.sub(r"\S+ ?=32 | TTL=5$", "", reply)
     text = "\n".join([*(reply.replace("#", time) for time in ("41", "42", "90")), *statistics, ""])
     result = calibrate(tmp_path, text.replace("@", address), encoding=encoding)
-    assert result.settings == {"network.latency": "21ms"}
+    assert result.settings == {"network.latency": "21ms one way"}
     assert f"1 of 4 pings to {address} " in result.notes[0]
 
 

@@ -40,7 +40,7 @@ def simulate(operation: str, settings: dict[str, Any], servers: int = 2, gpus: i
 
 def test_a_link_sets_only_goodput_and_half_the_round_trip() -> None:
     result = simdist.calibrate(LINK)
-    assert result.settings == {"network.bandwidth": "95.64Mbit/s", "network.latency": "29.5us"}
+    assert result.settings == {"network.bandwidth": "95.64Mbit/s", "network.latency": "29.5us one way"}
     assert max(abs(one.error) for one in result.comparisons) < 1e-3
     assert list(simdist.calibrate(LINK[0]).settings) == ["network.bandwidth"]
     assert list(simdist.calibrate(LINK[1]).settings) == ["network.latency"]
@@ -60,6 +60,9 @@ def test_latency_is_divided_among_the_links_of_a_path(topology: str, latency: fl
     result = fit_link([TCP], FAR, {"network.topology": topology})
     assert parse_time(result.settings["network.latency"]) == pytest.approx(latency, rel=0.01)
     assert max(abs(one.error) for one in result.comparisons) < 1e-3
+    # Without a topology, the division waits for the scenario's.
+    later = build_topology({**fit_link([TCP], FAR, {}).settings, "network.topology": topology})
+    assert later.latency == pytest.approx(latency, rel=0.01)
 
 
 @pytest.mark.parametrize(

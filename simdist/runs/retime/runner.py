@@ -15,7 +15,7 @@ from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, RUNGS_FOLDER
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.parallel_calls import Reads, has_cluster, map_calls
 from simdist.machine.progress_bars import track
-from simdist.network.route_latency import count_latencies, format_latency
+from simdist.network.route_latency import ONE_WAY, count_latencies, format_latency
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import names_outside_inputs, read_timing_config, reject_time_overflow, was_launched
@@ -237,7 +237,7 @@ def retime_run(
             if finds_bottlenecks:
                 searches.append(recorded.prepare_bottleneck_search(priced))
         notes = [describe_sites(points[0].scenario)] if sites else []
-        if "network.latency" in over:
+        if not all(str(latency).endswith(ONE_WAY) for latency in over.get("network.latency", ())):
             notes += _explain_latencies([point.scenario for point in points])
         if varies_bandwidth:
             notes += describe_uncrossed_bandwidth(row["bottleneck_bytes_per_step"] for _, row in rows)
