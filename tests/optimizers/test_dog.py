@@ -107,8 +107,10 @@ def test_runs_resume_reshard_and_match_their_plan():
 
 def test_separate_updates_are_rejected_instead_of_becoming_layerwise():
     model = nn.Linear(3, 2)
-    with pytest.warns(UserWarning, match="prepare_step"):
-        optimizer = RuleOptimizer(model, DoG())
+    with pytest.raises(InputError, match="prepare_step"):
+        RuleOptimizer(model, DoG())
+    optimizer = RuleOptimizer(model, DoG(layerwise=True))
+    before = model.weight.clone()
     model(torch.ones(3)).sum().backward()
-    with pytest.raises(InputError, match="layerwise"):
-        optimizer.step()
+    optimizer.step()
+    assert not torch.equal(model.weight, before)
