@@ -73,7 +73,7 @@ def observe_roles(mesh):
 
 def main(folder):
     module = Net()
-    early = module, OrthDion(module, replicas=module, **SETTINGS)
+    early = OrthDion(module, replicas=module, **SETTINGS)
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     setups = {
@@ -85,9 +85,9 @@ def main(folder):
         "hsdp with a factor": lambda: shard(mesh, 4.0),
         "ddp within a replica": lambda: wrap_later(mesh["replicate"], process_group=mesh["shard"].get_group()),
         "own hook": lambda: wrap_later(hook=allreduce_hook),
-        "before the group": lambda: early,
     }
     found = {name: observe(make) for name, make in setups.items()}
+    found["before the group"] = catch_error(lambda: train(module, early, [dist.get_rank()], [0]))
     model = make_sharded(mesh)
     found["part of an hsdp model"] = catch_error(lambda: OrthDion(model.hidden, replicas=model, lr=1, rank=1))
     warnings.filterwarnings("error", module="simdist")

@@ -41,8 +41,8 @@ def test_a_state_without_its_number_of_replicas_warns(ranks):
     assert "more than 4" in ranks[1]["no origin"]
 
 
-def test_an_optimizer_from_before_the_process_group_warns(ranks):
-    (message,) = ranks[1]["before the group"]["warnings"]
+def test_an_optimizer_from_before_the_process_group_is_rejected(ranks):
+    message = ranks[1]["before the group"]
     assert message.startswith("replicas:")
     assert "init_process_group" in message
 
