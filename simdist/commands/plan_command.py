@@ -42,6 +42,7 @@ from simdist.planner.remedies import find_remedy
 from simdist.planner.site_selection import SubsetPlan, has_unequal_sites, plan_best_site, plan_best_subset
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.sites import SiteLayout
+from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep.runner import diff_saved_scenario
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import describe_uncrossed_bandwidth, explain_bandwidth_plateaus
@@ -111,6 +112,12 @@ def plan_command(
     from rich.console import Console
 
     points = resolve_plan_scenarios(model, changes, over, layout)
+    if out is not None and len(points) > 1:
+        stored = StoredDefaults(out)
+        given = {*parse_set(changes), *parse_over(over)}
+        points = {name: change_plan(one, stored.find_overrides(one, given, name)) for name, one in points.items()}
+        for note in stored.describe():
+            print_notice(note)
     layouts: dict[str, dict[str, Any]] = {}
     if best_layout:
         layouts = choose_layouts(points, {*parse_set(changes), *parse_over(over)})

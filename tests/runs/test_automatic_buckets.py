@@ -164,7 +164,7 @@ def test_other_values_are_rejected(value):
 
 
 @pytest.mark.slow
-def test_plans_on_slow_links_use_auto_and_keep_a_stored_number(call, tmp_path):
+def test_plans_on_slow_links_use_auto_and_keep_the_number_of_an_earlier_release(call, tmp_path):
     command = [
         "plan",
         "gpt2-124m",
@@ -175,5 +175,8 @@ def test_plans_on_slow_links_use_auto_and_keep_a_stored_number(call, tmp_path):
     ]
     assert call(*command)[1].count("chosen by overlap.buckets=auto") == 2
     assert call(*command, "--out", tmp_path / "plans", "--set=overlap.buckets=1")[0] == 0
+    assert call(*command, "--out", tmp_path / "plans")[0] == 2
+    for file in tmp_path.glob("plans/*/environment.json"):
+        file.write_text(file.read_text().replace(f'"{simdist.__version__}"', '"0.9.0"'))
     status, text, _ = call(*command, "--out", tmp_path / "plans")
     assert (status, "overlap.buckets=1" in text) == (0, True)

@@ -9,20 +9,17 @@ from packaging.version import Version
 
 _FIRST_WITH_CURRENT_DEFAULTS = Version("0.10.0")
 
-#: The former and the current default, by the end of a dotted key. Optimizers are stored under many keys.
-_CHANGED_DEFAULTS: dict[str, tuple[Any, Any]] = {
-    "evaluation.every": (0, "auto"),
-    "overlap.policy": ("none", "dataflow"),
-    "overlap.buckets": (8, "auto"),
-    ".auxiliary.lr": (0.001, None),
-    ".form": ("owner", "auto"),
-    ".ns_dtype": ("same", "auto"),
-    ".left_factor": ("householder", "auto"),
-    "network.trace.link": ("*", None),
+#: The current value of each default that has changed, by the end of its dotted key. Optimizers have many keys.
+_CHANGED_DEFAULTS: dict[str, Any] = {
+    "evaluation.every": "auto",
+    "overlap.policy": "dataflow",
+    "overlap.buckets": "auto",
+    ".auxiliary.lr": None,
+    ".form": "auto",
+    ".ns_dtype": "auto",
+    ".left_factor": "auto",
+    "network.trace.link": None,
 }
-_SERVER_BANDWIDTH = "network.server_bandwidth"
-#: Every device had the links of an H100. The current default depends on the device.
-_FORMER_SERVER_BANDWIDTH = 18 * 20.6 * 8e9
 
 
 def has_former_defaults(environment: Mapping[str, Any]) -> bool:
@@ -32,7 +29,7 @@ def has_former_defaults(environment: Mapping[str, Any]) -> bool:
 
 
 def find_former_defaults(stored: Mapping[str, Any], given: Mapping[str, Any], server_rate: float) -> dict[str, Any]:
-    """Return the settings in which ``stored`` has the former default and ``given`` the current one.
+    """Return the settings of ``stored`` that differ where ``given`` has a default that has changed.
 
     Args:
         stored, given: scenarios by dotted key.
@@ -40,11 +37,14 @@ def find_former_defaults(stored: Mapping[str, Any], given: Mapping[str, Any], se
 
     >>> find_former_defaults({"evaluation.every": 0, "seed": 0}, {"evaluation.every": "auto", "seed": 1}, 1e9)
     {'evaluation.every': 0}
+    >>> find_former_defaults({"a.name": "orth_dion", "a.form": "paper"}, {"a.name": "muon", "a.form": "auto"}, 1e9)
+    {}
     """
-    changed = {**_CHANGED_DEFAULTS, _SERVER_BANDWIDTH: (_FORMER_SERVER_BANDWIDTH, server_rate)}
-    return {
-        key: stored[key]
-        for key, value in given.items()
-        if key in stored and stored[key] != value
-        if any(key.endswith(end) and (stored[key], value) == defaults for end, defaults in changed.items())
-    }
+    changed = {**_CHANGED_DEFAULTS, "network.server_bandwidth": server_rate}
+    former = {}
+    for key, value in given.items():
+        name = f"{key.rpartition('.')[0]}.name"
+        is_default = any(key.endswith(end) and value == default for end, default in changed.items())
+        if is_default and stored.get(key, value) != value and stored.get(name) == given.get(name):
+            former[key] = stored[key]
+    return former

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
+from simdist.files.text_reader import read_text
+from simdist.files.yaml_io import parse_yaml
 from simdist.storage.migration.settings import infer_settings_format
-from simdist.storage.schemas import read_unmigrated_yaml
 
 if TYPE_CHECKING:
     from simdist.workloads.transformers import Transformers
@@ -53,6 +54,7 @@ def _read_trained_scenario(run: Path) -> Mapping[str, Any]:
         with suppress(OSError, ValueError, KeyError, TypeError):  # damaged, or a format without the scenario
             return dict(json.loads(file.read_bytes())["scenario"])
     try:
-        return read_unmigrated_yaml(run / "scenario.yaml")
+        stored = parse_yaml(read_text(run / "scenario.yaml", "the run's scenario", "YAML file"), str(run))
     except InputError:  # the command reports the damage if it needs the file
         return {}
+    return stored if isinstance(stored, dict) else {}
