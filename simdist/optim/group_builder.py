@@ -71,7 +71,7 @@ class GroupBuilder:
         if self.is_partition and len(by_role) != 1:
             raise InputError(
                 f"got a group with the roles {sorted(by_role)} from ZeroRedundancyOptimizer; expected one role in "
-                "each: [{'params': matrices, 'role': 'matrix'}, {'params': others, 'role': 'vector', 'lr': 0.001}]"
+                "each: [{'params': matrices, 'role': 'matrix'}, {'params': others, 'role': 'vector'}]"
             )
         if "role" in param_group or any(role in HIDDEN_ROLES for role in by_role):
             self._expects_matrices = False

@@ -41,9 +41,9 @@ class OrthDion(RuleOptimizerBase):
     Examples:
         >>> from torch import nn
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
-        >>> optimizer = OrthDion(model, lr=0.02, rank=2, auxiliary={"lr": 0.003})
+        >>> optimizer = OrthDion(model, lr=0.02, rank=2)
         >>> [(group["role"], group["lr"]) for group in optimizer.param_groups]
-        [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
+        [('matrix', 0.02), ('embedding', 0.02), ('vector', 0.02), ('head', 0.02)]
 
     Args:
         params: A module, or parameters, named parameters or groups. The roles of a module's parameters (matrix,

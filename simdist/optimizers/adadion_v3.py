@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
+from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import matmul_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.adadion import COLNORM_SETTINGS
-from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import Decay, ParameterStates, Rule, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.adaptive_rank import (
@@ -90,7 +90,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
     name: Literal["adadion_v3"] = "adadion_v3"
     scale: Scale = "none"
     left_side: LeftSide = "rows"
-    auxiliary: AuxiliarySetting = AdamW(lr=1e-3, betas=(0.9, 0.999))
+    auxiliary: AuxiliarySetting = Field(default={"name": "adamw", "betas": (0.9, 0.999)})
     rank: PositiveInt | None = 64
     rank_fraction: PositiveFraction | None = None
     rank_min: PositiveInt = 8

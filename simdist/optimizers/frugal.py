@@ -15,6 +15,7 @@ from torch import Tensor
 from simdist.optimizers.adamw import AdamW, AdamWState
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.moments import MomentOrder, bound_adam_mean
+from simdist.optimizers.spectral import OptionalAuxiliary
 from simdist.program import Worker
 from simdist.program.random import stream
 from simdist.program.state_layout import StateLayout
@@ -71,7 +72,7 @@ class Frugal(Rule):
     eps: PositiveFloat = 1e-8
     stateless: Literal["sign", "gradient"] = "sign"
     stateless_lr_scale: NonNegativeFloat = 1.0
-    auxiliary: AdamW | None = None
+    auxiliary: OptionalAuxiliary = None
 
     by_matrix: ClassVar[bool] = True
     # FLOPs: the sign, 2 for the parameter update. The selected columns are recorded separately.

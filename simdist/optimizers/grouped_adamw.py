@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from simdist.optimizers.adamw import AdamW, AdamWBase
+from pydantic import Field
+
+from simdist.optimizers.adamw import AdamWBase
 from simdist.optimizers.base import Rule, optimizers
 from simdist.optimizers.spectral import AuxiliarySetting
 
@@ -21,12 +23,13 @@ class GroupedAdamW(AdamWBase):
     Checked against: Two separate runs of ``adamw`` (``tests/optimizers/test_param_groups.py``).
 
     Attributes:
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``name`` also selects ``sgd`` or
-            ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
+        auxiliary: AdamW for embeddings, head and vectors. Its ``lr`` follows this optimizer's unless it is set.
+            ``name`` also selects ``sgd`` or ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default
+            is that schedule's own SGD.
     """
 
     name: str = "grouped_adamw"
-    auxiliary: AuxiliarySetting = AdamW(lr=1e-3)
+    auxiliary: AuxiliarySetting = Field(default={"name": "adamw"})
 
     def rule_for(self, role: str) -> Rule:
         return self if role == "matrix" else self.auxiliary

@@ -7,7 +7,7 @@ from abc import ABC
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
-from pydantic import SerializeAsAny, ValidatorFunctionWrapHandler, WrapValidator, model_validator
+from pydantic import Field, SerializeAsAny, ValidationInfo, ValidatorFunctionWrapHandler, WrapValidator, model_validator
 
 from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import Rule, optimizers
@@ -48,8 +48,30 @@ def _select_auxiliary(value: Any, _: ValidatorFunctionWrapHandler) -> Any:
     return _AUXILIARY.instantiate(value)
 
 
+def _inherit_rate(value: Any, validate: ValidatorFunctionWrapHandler, info: ValidationInfo) -> Any:
+    """Validate an auxiliary optimizer. If it has no rate of its own, give it the enclosing optimizer's ``lr``.
+
+    That rate is marked as unset. It is therefore saved as null, and follows any later override of ``lr``.
+    """
+    lr = info.data.get("lr", 1.0)  # an invalid rate has its own error
+    if isinstance(value, str | type):
+        value = {"name": value}
+    if isinstance(value, Mapping) and value.get("lr") is None:
+        auxiliary = validate({**value, "lr": lr})
+    elif isinstance(value, Rule) and "lr" not in value.model_fields_set:
+        auxiliary = validate(value.model_copy(update={"lr": lr}))
+    else:
+        return validate(value)
+    auxiliary.model_fields_set.remove("lr")
+    return auxiliary
+
+
 #: The type of the ``auxiliary`` setting: AdamW, SGD or Lion. It is declared as AdamW so that the reference lists keys.
-AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_select_auxiliary)]
+AuxiliarySetting: TypeAlias = Annotated[
+    Coerced[SerializeAsAny[AdamW]], WrapValidator(_select_auxiliary), WrapValidator(_inherit_rate)
+]
+#: The type of an ``auxiliary`` setting that is AdamW or null.
+OptionalAuxiliary: TypeAlias = Annotated[Coerced[AdamW | None], WrapValidator(_inherit_rate)]
 
 
 def accepts_auxiliary_sgd(kind: type[Rule]) -> bool:
@@ -65,12 +87,13 @@ class SpectralOptimizer(Rule, ABC):
         scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
             max(m, n)), ``rank_comp`` is sqrt(min(m, n) / r) for an update of rank r.
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``name`` also selects ``sgd`` or
-            ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default is that schedule's own SGD.
+        auxiliary: AdamW for embeddings, head and vectors. Its ``lr`` follows this optimizer's unless it is set.
+            ``name`` also selects ``sgd`` or ``lion``. For a schedule's ``outer`` or ``server`` optimizer, the default
+            is that schedule's own SGD.
     """
 
     scale: Scale
-    auxiliary: AuxiliarySetting = AdamW(lr=1e-3)
+    auxiliary: AuxiliarySetting = Field(default={"name": "adamw"})
 
     by_matrix: ClassVar[bool] = True
 
@@ -81,7 +104,7 @@ class SpectralOptimizer(Rule, ABC):
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             if given["auxiliary"].get("name", _AUXILIARY.default) != _AUXILIARY.default:
                 return given
-            given = {**given, "auxiliary": {**cls.model_fields["auxiliary"].default.model_dump(), **given["auxiliary"]}}
+            given = {**given, "auxiliary": dict(cls.model_fields["auxiliary"].default) | given["auxiliary"]}
         return given
 
     def rule_for(self, role: str) -> Rule:

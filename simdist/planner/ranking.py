@@ -447,7 +447,7 @@ def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:
 
 def _describe_method(scenario: Scenario) -> tuple[object, ...]:
     """Return the settings that distinguish methods; the learning rate does not affect an estimate."""
-    optimizer = scenario.optimizer.model_copy(update={"lr": 1.0}).model_dump()
+    optimizer = scenario.optimizer.model_dump(exclude={"lr": True, "auxiliary": {"lr"}})
     return optimizer, scenario.schedule, scenario.compression, scenario.codecs, scenario.mesh.shape, scenario.accumulate
 
 

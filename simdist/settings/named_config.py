@@ -170,7 +170,10 @@ def to_plain_data(value: Any, kinds: Iterable[ComponentKind]) -> Any:
     if isinstance(value, BaseModel):
         data = {}
         for key, field in type(value).model_fields.items():
-            data[key] = _format_with_unit(field.metadata, to_plain_data(getattr(value, key), kinds))
+            # The enclosing section has filled in such a key, and does so again when the data is validated.
+            is_inherited = field.is_required() and key not in value.model_fields_set
+            item = None if is_inherited else getattr(value, key)
+            data[key] = _format_with_unit(field.metadata, to_plain_data(item, kinds))
         for kind in kinds:
             if isinstance(value, kind.base):
                 data[kind.key] = kind.name(value)

@@ -22,7 +22,7 @@ from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plans
 from simdist.planner.site_spans import carry_layout, read_spans
 from simdist.reports.compare.comparison import Comparison, compare
-from simdist.reports.compare.conditions import AUXILIARY_RATE, BATCH, MODEL, TUNING, is_declared
+from simdist.reports.compare.conditions import BATCH, MODEL, TUNING, is_declared
 from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.reports.compare.run_conditions import count_batches
@@ -324,7 +324,7 @@ def _add_study(
     size = f" with {format_count(parameters)} parameters" if parameters else ""
     size += f", on the rung {study.rung.label}" if study.rung else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
-    on_losses = (MODEL, BATCH, AUXILIARY_RATE, TUNING)
+    on_losses = (MODEL, BATCH, TUNING)
     notes = [*notes, *(one.describe() for one in study.data.differences if one.condition in on_losses)]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
         notes.append(

@@ -34,9 +34,9 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from simdist.errors import InputError
-from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
 from simdist.optimizers.moments import AdamSettings, MomentOrder, MomentTransform
+from simdist.optimizers.spectral import OptionalAuxiliary
 from simdist.optimizers.torch_bridge.distributed_step import (
     TorchState,
     count_state_bytes,
@@ -77,8 +77,8 @@ class TorchOptimizer(Rule):
         gather_parameters: all-gather the parameters at every step, which doubles the traffic. Needed for schedules that
             modify parameters between steps. Applies only to ``gathered`` on a sharded mesh. Built-in schedules turn it
             on; classes with ``eval()`` do not support it.
-        auxiliary: AdamW for embeddings, head and vectors, so that the torch class updates only hidden matrices. Null
-            gives all parameters to the torch class.
+        auxiliary: AdamW for embeddings, head and vectors, so that the torch class updates only hidden matrices. Its
+            ``lr`` follows this optimizer's unless it is set. Null gives all parameters to the torch class.
         group: extra keys for the parameter group, such as ``use_muon: true``.
         kwargs: extra arguments for a class that accepts ``**kwargs``; passed on without validation.
         base: inner optimizer of a wrapper such as Lookahead: its ``name`` and its arguments other than ``lr``.
@@ -88,7 +88,7 @@ class TorchOptimizer(Rule):
 
     runs_on: Literal["shards", "gathered"] | None = None
     gather_parameters: bool = False
-    auxiliary: AdamW | None = None
+    auxiliary: OptionalAuxiliary = None
     group: dict[str, Any] = Field(default_factory=dict)
     kwargs: dict[str, Any] = Field(default_factory=dict)
     base: dict[str, Any] | None = None
@@ -180,7 +180,7 @@ class TorchOptimizer(Rule):
             hint = (
                 ""
                 if self.auxiliary
-                else "; or set optimizer.auxiliary: {lr: 0.001} to use AdamW for everything except hidden matrices"
+                else "; or set optimizer.auxiliary=adamw to use AdamW for everything except hidden matrices"
             )
             raise InputError(
                 f"parameter {name!r} of shape {shape}: {error}{hint if len(shape) != 2 else ''}"

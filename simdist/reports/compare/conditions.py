@@ -60,15 +60,10 @@ LAYOUT = Condition(
     ("mesh", "accumulate", "accumulate_sync", "activation_checkpointing", "workload.batch"),
     "Give all methods the same {key}.",
 )
-AUXILIARY_RATE = Condition(
-    "auxiliary rate",
-    (),
-    "The default of optimizer.auxiliary.lr does not follow optimizer.lr, so set it or tune it.",
-)
 TUNING = Condition("tuning", (), "Tune all methods until their best values lie inside the grid.")
 TIMING = Condition("timing", ("network", "compute", "overlap"), "Align them with {option} {key}=VALUE.")
 #: All conditions, in the order in which their differences are stated.
-CONDITIONS = (TIMING, MODEL, BATCH, TOKENS, OVERLAP, CONNECTIONS, LAYOUT, AUXILIARY_RATE, TUNING)
+CONDITIONS = (TIMING, MODEL, BATCH, TOKENS, OVERLAP, CONNECTIONS, LAYOUT, TUNING)
 #: The timing settings that belong to a method and its placement. All others describe the hardware.
 _METHOD_TIMING_KEYS = ("overlap", "network.collectives", "network.site_size", "network.site_sizes")
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from simdist.reports.compare.assumptions import list_timing_differences
 from simdist.reports.compare.conditions import (
-    AUXILIARY_RATE,
     BATCH,
     LAYOUT,
     MODEL,
@@ -28,10 +27,7 @@ from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.grouping import select_method_settings
 from simdist.storage.run_reader import Run
-from simdist.storage.tuning_file import MethodTuning, TuningRecord
-
-#: The default of ``optimizer.auxiliary.lr`` in the built-in matrix optimizers.
-DEFAULT_AUXILIARY_LR = 1e-3
+from simdist.storage.tuning_file import TuningRecord
 
 
 def find_run_differences(
@@ -46,13 +42,11 @@ def find_run_differences(
     trained = {label: run for label, run in runs.items() if not run.launched}  # a script's settings are unknown
     models = _describe_models(trained)
     batches = count_batches(trained)
-    rates = _read_auxiliary_rates(methods, tunings)
     rivals = {}
     for method in methods:
         run = runs[method.label]
         facts: dict[Condition, Mapping[str, Any]] = {TUNING: {"tuning": _describe_tuning(method, tunings)}}
         facts |= link_use.get(run.path, LinkUse()).list_facts()
-        facts[AUXILIARY_RATE] = {"the learning rate of embeddings, head and vectors": rates.get(method.label)}
         if method.label in trained:
             facts |= {MODEL: models[method.label], LAYOUT: _describe_layout(run)}
             facts |= _describe_batch(run, *batches[method.label])
@@ -128,32 +122,11 @@ def _describe_layout(run: Run) -> dict[str, Any]:
     return {key: settings.get(key) for key in applies if applies[key]}
 
 
-def _read_auxiliary_rates(methods: Sequence[Method], tunings: Sequence[TuningRecord]) -> dict[str, Any]:
-    """Return each method's learning rate outside the hidden matrices, if one has the default and tried no other."""
-    rates = {}
-    is_untouched = False
-    for method in methods:
-        run = method.runs[0]
-        if run.launched or run.imported:  # their losses do not come from these settings
-            continue
-        settings = flatten_config(run.scenario)
-        # A wrapper, such as SAM, nests the optimizer's settings.
-        key = next((key for key in settings if key.endswith(".auxiliary.lr")), None)
-        rates[method.label] = settings.get(key or "optimizer.lr")
-        tried = {*method.settings[0].values, *(name for one in _list_searches(method, tunings) for name in one.chosen)}
-        is_untouched |= key is not None and key not in tried and settings[key] == DEFAULT_AUXILIARY_LR
-    return rates if is_untouched else {}
-
-
-def _list_searches(method: Method, tunings: Sequence[TuningRecord]) -> list[MethodTuning]:
-    label = method.runs[0].scenario.get("label")
-    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if name == label]
-    return [tuned for tuned in records if len(tuned.trials) > 1]
-
-
 def _describe_tuning(method: Method, tunings: Sequence[TuningRecord]) -> str:
     """Return how far the search for a method's hyperparameters went, in a study or among its own runs."""
-    searched = _list_searches(method, tunings)
+    label = method.runs[0].scenario.get("label")
+    records = [tuned for one in tunings for name, tuned in one.data.methods.items() if name == label]
+    searched = [tuned for tuned in records if len(tuned.trials) > 1]
     if not searched and len(method.settings) == 1:
         return "none"
     is_open = method.grid_edges or not all(all(tuned.bracketed.values()) for tuned in searched)

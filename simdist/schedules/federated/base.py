@@ -32,7 +32,7 @@ from simdist.program.state_serialization import DynamicState, count_bytes
 from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.federated.messages import TensorChannel
 from simdist.schedules.federated.sampling import ClientPool, Weighting
-from simdist.schedules.outer_defaults import complete_auxiliary, review_auxiliary
+from simdist.schedules.outer_defaults import complete_auxiliary
 from simdist.schedules.schedule import Conflicts, Periodic, Schedule
 from simdist.settings import PositiveInt
 
@@ -112,7 +112,7 @@ class FederatedSchedule(Periodic, Schedule, ABC):
     def review(self, job: Job) -> list[str]:
         left = job.steps % self.every
         note = f"the last {left} steps do not complete a round of {self.every}, so the server never receives them"
-        notes = review_restarts(job, self.every) + review_auxiliary(self.server, "schedule.server")
+        notes = review_restarts(job, self.every)
         return notes + ([note] if left else [])
 
 

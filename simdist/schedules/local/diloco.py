@@ -13,7 +13,7 @@ from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
 from simdist.schedules.local.outer_loop import OuterLoopSchedule
-from simdist.schedules.outer_defaults import complete_auxiliary, review_auxiliary
+from simdist.schedules.outer_defaults import complete_auxiliary
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
 
@@ -57,9 +57,6 @@ class DiLoCo(OuterLoopSchedule):
 
     def averages(self, axis: str, job: Job) -> Job:
         return replace(super().averages(axis, job), offloads=self.offload)
-
-    def review(self, job: Job) -> list[str]:
-        return super().review(job) + review_auxiliary(self.outer, "schedule.outer")
 
     @field_validator("outer")
     @classmethod
