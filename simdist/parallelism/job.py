@@ -99,13 +99,30 @@ class BatchCosts:
         return sum(unit.forward_flops * forward + unit.backward_flops * backward for unit, forward, backward in factors)
 
 
+def is_validation_step(step: int, every: int | Literal["auto"]) -> bool:
+    """Return whether ``evaluation.every`` asks for a validation after ``step``, which counts from 1.
+
+    The ``auto`` steps grow geometrically, so they resolve the time to a loss equally well at any length, at a falling
+    share of the cost. They ignore the total, so an extended run validates where a longer one does.
+
+    >>> [step for step in range(1, 301) if is_validation_step(step, "auto")]
+    [1, 5, 10, 20, 30, 40, 50, 60, 80, 100, 120, 150, 200, 250, 300]
+    """
+    if every != "auto":
+        return every > 0 and step % every == 0
+    if step < 100:
+        return step in (1, 5, 10, 20, 30, 40, 50, 60, 80)
+    leading, rest = divmod(step, 10 ** (len(str(step)) - 2))
+    return rest == 0 and leading in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)
+
+
 @dataclass(frozen=True)
 class Job:
     """Everything that workers need to train: model and data (``task``), optimizer (``rule``), mesh and options.
 
     Attributes:
         mesh: The replicas and shards that train the model, or each of its stages.
-        evaluate_every: Steps between validations. The last step is always validated; 0 validates only that step.
+        evaluate_every: Steps between validations (``evaluation.every``). The last step is always validated.
         judges: Whether to evaluate the replicas' ``mean`` parameters, ``each`` replica or ``both`` (``evaluation.of``).
         measure_every: Steps between diagnostics, or 0 to disable them.
         reshard_after_forward: Whether FSDP units are freed after forward. None frees all but the root.
@@ -156,7 +173,7 @@ class Job:
     batched: bool = False
     uniform: bool = True
     vectors_apart: bool = False
-    evaluate_every: int = 0
+    evaluate_every: int | Literal["auto"] = 0
     judges: EvaluationTarget = "mean"
     measure_every: int = 0
     compressions: Compressions = field(default_factory=Compressions)
@@ -386,7 +403,7 @@ class Job:
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""
-        return step == self.steps or (self.evaluate_every > 0 and step % self.evaluate_every == 0)
+        return step == self.steps or is_validation_step(step, self.evaluate_every)
 
     def measures(self, step: int) -> bool:
         """Return whether optimizers log diagnostic statistics in ``step``."""

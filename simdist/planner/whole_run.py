@@ -42,8 +42,8 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
         repetition = _choose_repetition(scenario, pattern, checked)
         steps = scenario.steps - repetition.added_steps
         RECORDED_STEP_LIMIT.check(steps, f"schedule {scenario.schedule.name!r} with {scenario.optimizer.name!r}")
-        # Evaluation and diagnostics take no simulated time, but have periods of their own.
-        shortened = override(scenario, {"steps": steps, "evaluation.every": 0, "diagnostics.every": 0})
+        # Diagnostics take no simulated time, but have a period of their own.
+        shortened = override(scenario, {"steps": steps, "diagnostics.every": 0})
         estimate = plan_task(shortened, task)
         keys = estimate.recorded_steps.identify_steps()[repetition.after : -1 - pattern.ending]
         if pattern.random or not repetition.added_steps or keys[: -repetition.period] == keys[repetition.period :]:

@@ -123,7 +123,9 @@ class EvaluationSettings(Settings):
     """When and on which parameters the validation loss is computed. The workload defines the validation data.
 
     Attributes:
-        every: number of steps between evaluations. 0 evaluates only at the end.
+        every: number of steps between evaluations; the last step is always evaluated, and with 0 no other. ``auto``
+            evaluates after steps 1, 5, 10, 20, 30, 40, 50, 60 and 80, and then ten times per tenfold increase: 100,
+            120, 150, 200, 250, 300, 400, 500, 600, 800, 1000, 1200 and so on.
         ema: decay of an exponential moving average of the parameters, ``ema <- decay ema + (1 - decay) parameter``,
             updated every step from the initial parameters. The average is used for evaluation and as the final model.
             Each worker averages its own shards, after any synchronization and without communication. Batch norm
@@ -136,7 +138,7 @@ class EvaluationSettings(Settings):
             The last two cost one evaluation per replica.
     """
 
-    every: NonNegativeInt = 0
+    every: NonNegativeInt | Literal["auto"] = "auto"
     ema: Annotated[PositiveFloat, Field(lt=1)] | None = None
     of: Literal["mean", "each", "both"] = "mean"
     swa: SWASettings | None = None

@@ -193,6 +193,6 @@ def _stretch_schedule(scenario: Scenario, factor: float) -> dict[str, Any]:
     stretched = {
         "lr_schedule.warmup": stretch(scenario.lr_schedule.warmup),
         "lr_schedule.milestones": [*map(stretch, scenario.lr_schedule.milestones)],
-        "evaluation.every": stretch(scenario.evaluation.every),
+        "evaluation.every": None if scenario.evaluation.every == "auto" else stretch(scenario.evaluation.every),
     }
     return {key: value for key, value in stretched.items() if value}

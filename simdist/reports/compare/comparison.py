@@ -31,7 +31,9 @@ from simdist.reports.compare.loss_metrics import (
     CurveKind,
     LossKind,
     Target,
+    choose_loss_kind,
     choose_target,
+    describe_unfit_curves,
     lacks_loss,
 )
 from simdist.reports.compare.margins import Margin, measure_margin
@@ -131,8 +133,10 @@ class ComparisonData:
 
     @cached_property
     def mixes_data(self) -> bool:
-        """Whether the methods were trained on different data, so that no loss ranks them."""
-        return bool(describe_different_data([run for method in self.shown for run in method.runs]))
+        """Whether the final losses are on different data, such as each replica's own, so that they rank nothing."""
+        runs = [run for method in self.shown for run in method.runs]
+        is_local = choose_loss_kind(runs, points=1) == "training" and describe_unfit_curves(runs, "training")
+        return bool(is_local or describe_different_data(runs))
 
     @cached_property
     def differences(self) -> list[Difference]:
@@ -611,7 +615,8 @@ def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Seq
     elif isinstance(target, str):
         chosen = parse_target(target, best)
     elif target is None and (stored := read_study_target(best)) is not None:
-        chosen = replace(choose_target(best, stored), rule=STUDY_TARGET_RULE)
+        chosen = choose_target(best, stored)
+        chosen = replace(chosen, rule=STUDY_TARGET_RULE) if chosen.exists else chosen
     else:
         chosen = choose_target(best, target, baseline.runs if baseline and len(methods) > 1 else ())
     shared = share_target(methods, chosen)

@@ -13,6 +13,7 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.reports.compare.training_data import describe_different_data
+from simdist.storage.labels import join_labels
 from simdist.storage.run_reader import Run, StepColumns
 from simdist.storage.schemas import Column
 
@@ -81,19 +82,47 @@ def describe_smoothing(runs: Sequence[Run]) -> str:
 
 
 def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
-    """Choose the loss to compare: validation if every run evaluated it often enough, else smoothed training loss.
+    """Choose the loss to compare: validation, unless a script, an imported curve or a workload has too little of it.
 
-    Unfinished runs are ignored unless no run finished, and so are runs without any loss unless all are.
+    Unfinished and diverged runs are ignored unless all are, and so are runs without any loss.
 
     Args:
-        points: the number of validation evaluations that each run needs; 1 is enough to compare final losses.
+        points: the number of validations that a script or an imported curve needs; 1 is enough for final losses.
     """
-    considered = [run for run in runs if run.finished] or runs
+    considered = [run for run in runs if run.finished and not run.diverged] or runs
     considered = [run for run in considered if has_loss(run, "training") or has_loss(run, "validation")] or considered
     if not all(has_loss(run, "training") for run in considered):
         points = 1
-    measured = all(np.isfinite(run.steps["val_loss"]).sum() >= (1 if run.budgets else points) for run in considered)
+    measured = all(_count_validations(run) >= (points if _has_own_log(run) else 1) for run in considered)
     return "validation" if measured else "training"
+
+
+def _count_validations(run: Run) -> int:
+    return int(np.isfinite(run.steps["val_loss"]).sum())
+
+
+def _has_own_log(run: Run) -> bool:
+    """Return whether the user's script or file, and not ``evaluation.every``, determines when a run has a loss."""
+    return bool(run.launched or run.imported) and not run.budgets
+
+
+def has_replica_drift(run: Run) -> bool:
+    """Return whether a run's replicas were seen to hold different parameters."""
+    return "replica_drift" in run.steps and bool((run.steps["replica_drift"] > 0).any())
+
+
+def describe_unfit_curves(runs: Sequence[Run], kind: LossKind) -> str:
+    """Return why the runs' curves cannot show which model reaches a loss first, or an empty string if they can."""
+    ended = [run for run in runs if run.finished and not run.diverged]
+    if len(runs) < 2:
+        return ""
+    if kind == "training":
+        # Each replica may fit its own data, however poor their mean is.
+        apart = join_labels(dict.fromkeys(run.label for run in ended if has_replica_drift(run)), limit=3)
+        return apart and f"not all runs have a validation loss, and the replicas of {apart} differ"
+    single = (run for run in ended if _count_validations(run) == 1 < len(run.steps["step"]))
+    late = join_labels(dict.fromkeys(run.label for run in single if not (_has_own_log(run) or run.budgets)), limit=3)
+    return late and f"only the last step of {late} was validated (evaluation.every)"
 
 
 def has_loss(run: Run, kind: LossKind) -> bool:
@@ -300,7 +329,7 @@ def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequ
     """Choose the target loss for comparing runs: the baseline's final loss, or without one the highest of all.
 
     Unfinished runs are excluded, as are runs whose loss did not improve, which would make the target trivial. Runs on
-    different data have no target.
+    different data have no target, nor have those for which :func:`describe_unfit_curves` has a reason.
 
     Args:
         loss: a user-specified target to use instead.
@@ -310,9 +339,11 @@ def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequ
         InputError: if ``loss`` is not finite.
     """
     kind = choose_loss_kind(runs)
+    if loss is not None and not math.isfinite(loss):
+        raise InputError(f"--target: got {loss}; expected a loss")
+    if unfit := describe_unfit_curves(runs, kind):
+        return Target(math.nan, kind, unfit)
     if loss is not None:
-        if not math.isfinite(loss):
-            raise InputError(f"--target: got {loss}; expected a loss")
         return Target(loss, kind, USER_TARGET_RULE)
     if mixed := describe_different_data(runs):
         return Target(math.nan, kind, f"the runs were trained on {mixed}")

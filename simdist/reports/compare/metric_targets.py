@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.reports.compare.loss_metrics import USER_TARGET_RULE, Metric, Target, choose_loss_kind, choose_target
+from simdist.reports.compare.loss_metrics import Metric, Target, choose_target
 from simdist.storage.run_reader import Run
 from simdist.storage.step_columns import is_metric_column
 
@@ -51,7 +52,8 @@ def parse_target(text: str, runs: Sequence[Run]) -> Target:
             f"--target: got {text}, but the runs do not show whether higher is better; expected "
             f"'{name}>={value:g}' or '{name}<={value:g}'"
         )
-    return Target(sign * value, choose_loss_kind(runs), USER_TARGET_RULE, Metric(column, sign))
+    target = choose_target(runs, sign * value)
+    return replace(target, metric=Metric(column, sign)) if target.exists else target
 
 
 def _infer_sign(column: str, runs: Sequence[Run]) -> int:

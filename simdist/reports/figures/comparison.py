@@ -11,7 +11,7 @@ from functools import partial
 from simdist.errors import InputError, suggest
 from simdist.reports.compare.comparison import OWN_NETWORK, Comparison
 from simdist.reports.compare.conditions import summarize_differences
-from simdist.reports.compare.loss_metrics import Metric, describe_smoothing
+from simdist.reports.compare.loss_metrics import Metric, describe_smoothing, has_replica_drift
 from simdist.reports.compare.metric_targets import list_metrics
 from simdist.reports.compare.scaling import list_scaling_series
 from simdist.reports.figures.bandwidth_figures import (
@@ -25,7 +25,7 @@ from simdist.reports.figures.bytes import plot_bytes_by_purpose
 from simdist.reports.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
 from simdist.reports.figures.drawn_methods import describe_drawn, select_drawn
 from simdist.reports.figures.footnote import add_footnote
-from simdist.reports.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
+from simdist.reports.figures.heterogeneity import MAX_PANELS, plot_partitions, plot_replica_drift
 from simdist.reports.figures.ladder import LADDER_FIGURE, draw_ladder
 from simdist.reports.figures.link_map import LINK_FIGURE, draw_best_by_link
 from simdist.reports.figures.loss import (

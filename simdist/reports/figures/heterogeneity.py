@@ -11,6 +11,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import EngFormatter, MaxNLocator
 
 from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.loss_metrics import has_replica_drift
 from simdist.reports.figures.style import (
     add_legend_above,
     add_line_legend,
@@ -20,17 +21,11 @@ from simdist.reports.figures.style import (
     with_style,
     wrap_label,
 )
-from simdist.storage.run_reader import Run
 from simdist.storage.schemas import DataPartition
 
 #: Number of partitions drawn side by side, and of labels or sources that get their own color.
 MAX_PANELS, _MAX_GROUPS = 4, 10
 _OTHER_COLOR = "#dddddd"
-
-
-def has_replica_drift(run: Run) -> bool:
-    """Return whether the run measured a nonzero distance between its replicas."""
-    return "replica_drift" in run.steps and bool((run.steps["replica_drift"] > 0).any())
 
 
 @with_style
