@@ -31,8 +31,8 @@ class EngineSettings(Settings):
         ports: TCP port range for connections between Ray actors, such as ``20000-20099``, for clusters with firewalls
             between nodes. Defaults to any free ports.
         transport: How Ray actors in lockstep exchange tensors: over simdist's own ``sockets``, or with ``gloo`` or
-            ``nccl``, which needs a GPU for each actor. Defaults to ``gloo`` between machines, but to ``sockets`` with
-            ``ports`` or under Ray's token authentication, since gloo supports neither.
+            ``nccl``, which needs a GPU for each actor. Defaults to ``sockets``, the only one that authenticates its
+            peers and supports ``ports``.
         other_arithmetic: Whether to ``warn`` or ``refuse`` when a run mixes processor types or torch builds, across
             cluster nodes or on resume. Such a run is not bitwise reproducible on a single machine.
         chunk: Number of workers whose gradients a stacked engine computes at a time. Chosen automatically by default.

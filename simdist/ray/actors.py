@@ -259,7 +259,7 @@ class ActorGroup:
         if any(map(any, needs)):
             check_capacities(needs, self.call("list_capacities"))
 
-    def select_transport(self, requested: str | None, ports: str | None) -> str:
+    def select_transport(self, requested: str | None) -> str:
         """Return how the actors exchange tensors (see ``engine.transport``).
 
         Raises:
@@ -270,13 +270,10 @@ class ActorGroup:
                 f"engine.transport: got 'nccl' for {len(self.blocks)} actors that share their GPUs; expected a GPU for "
                 "each: lower engine.actors, or use 'gloo'"
             )
-        if requested == "sockets" or (requested is None and ports is not None):
+        if requested is None or requested == "sockets":
             return "sockets"
         is_one_machine = len({address for _, address in self.call("node")}) == 1
-        is_authenticated = any(self.call("is_authenticated"))
-        if requested is None:
-            return "sockets" if is_one_machine or is_authenticated else "gloo"
-        if is_authenticated and not is_one_machine:
+        if any(self.call("is_authenticated")) and not is_one_machine:
             print_notice(f"warning: engine.transport: {requested} does not authenticate its peers, unlike this cluster")
         return requested
 

@@ -257,7 +257,7 @@ class RayEngine(ActorEngine, Engine):
         if setup.reuses_buffers:
             self._group.restart_with_jemalloc(BlockActor, *self._actor_args)
         make_program = partial(self._make_program, streams=True) if setup.streams else self._make_program
-        self._transport = self._group.select_transport(self._transport, self._ports)
+        self._transport = self._group.select_transport(self._transport)
         endpoints = self._group.open_listeners(self._ports)
         self._group.call("start", make_program, *self._start_args, endpoints, os.urandom(SECRET_BYTES), self._transport)
         self._group.print_notices()

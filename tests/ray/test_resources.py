@@ -88,21 +88,20 @@ def test_stacked_actors_resume_in_their_saved_groups():
 
 
 @pytest.mark.parametrize(
-    ("requested", "ports", "addresses", "has_token", "expected"),
+    ("requested", "addresses", "has_token", "expected"),
     [
-        (None, None, "ab", False, "gloo"),
-        (None, None, "aa", False, "sockets"),
-        (None, None, "ab", True, "sockets"),
-        (None, "1-2", "ab", False, "sockets"),
-        ("sockets", None, "ab", False, "sockets"),
-        ("gloo", None, "aa", True, "gloo"),
-        ("nccl", None, "ab", True, "nccl"),
+        (None, "ab", False, "sockets"),
+        (None, "aa", False, "sockets"),
+        (None, "ab", True, "sockets"),
+        ("sockets", "ab", False, "sockets"),
+        ("gloo", "aa", True, "gloo"),
+        ("nccl", "ab", True, "nccl"),
     ],
 )
-def test_gloo_is_the_default_only_on_an_open_cluster(capsys, requested, ports, addresses, has_token, expected):
+def test_sockets_are_the_default_on_every_cluster(capsys, requested, addresses, has_token, expected):
     group = ActorGroup([range(1), range(1, 2)], "cpu", "head:1")
     group.call = {"node": list(enumerate(addresses)), "is_authenticated": [has_token] * 2}.get
-    assert group.select_transport(requested, ports) == expected
+    assert group.select_transport(requested) == expected
     assert ("engine.transport" in capsys.readouterr().err) == (requested == "nccl")
 
 
@@ -110,7 +109,7 @@ def test_nccl_needs_a_gpu_for_each_actor():
     group = ActorGroup([range(1), range(1, 2)], "cuda", None)
     group._places._requested = {"num_gpus": 0.5}
     with pytest.raises(InputError, match=r"^engine\.transport: got 'nccl'"):
-        group.select_transport("nccl", None)
+        group.select_transport("nccl")
 
 
 @pytest.mark.parametrize(

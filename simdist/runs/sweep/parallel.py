@@ -24,7 +24,7 @@ from simdist.runs.builders import assign_actor_blocks
 from simdist.runs.code_hash import Reference
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.observers import SweepObserver
-from simdist.runs.sweep.runner import Launcher, Point, PointFn, format_point_error
+from simdist.runs.sweep.runner import Launcher, Point, PointFn
 from simdist.runs.sweep.shared_starts import SharedStart, find_starts, load_checked, make_job, pack_inputs
 from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
 from simdist.scenario import Scenario
@@ -32,6 +32,7 @@ from simdist.settings.registry import MAIN
 from simdist.storage.output_folder import detect_folder_kind
 from simdist.storage.recorder import Recorder
 from simdist.storage.schemas import Environment, read_json
+from simdist.user_frames import describe_error
 
 
 def make_parallel_launcher(run_point: PointFn, at_once: int | None, ray_address: str | None) -> Launcher:
@@ -155,7 +156,7 @@ def _run_in_task(
         with watch_user_code(notebook_code):
             run_point(scenario, folder, progress=False, ray_address=address, saved=inputs.config.data)
     except Exception as error:  # a failed point must not abort the others
-        return format_point_error(error).replace(str(folder), shown)
+        return describe_error(error).replace(str(folder), shown)
     finally:  # Ray reuses this process for further points
         gc.collect()
         release_freed_memory()

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from simdist.errors import InputError, join_first, warn_caller
-from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
 from simdist.runs.observers import RunObserver, SweepObserver
@@ -19,6 +18,7 @@ from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.start_state import StartState, describe_other_versions
 from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep import grid as combinations
+from simdist.runs.sweep.data_changes import check_same_data
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
 from simdist.runs.sweep.naming import LABEL
 from simdist.runs.sweep.sweep_file import write_sweep_file
@@ -135,13 +135,14 @@ def is_point_finished(
 
 
 def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: bool = False) -> set[str]:
-    """Return the names of the points for which :func:`is_point_finished` holds. An error lists all stale runs."""
+    """Return the names of the points that :func:`is_point_finished` on the same data. An error lists stale runs."""
     wanted = {point.name: point.scenario.to_dict() for point in points}
     runs = [name for name in wanted if detect_folder_kind(out / name) == "run" and not is_vacant(out / name)]
     stale = (out / name for name in runs if diff_saved_scenario(out / name, wanted[name]))
     finished = {
         name for name in wanted if is_point_finished(out / name, wanted[name], or_diverged=or_diverged, others=stale)
     }
+    check_same_data({out / point.name: point.scenario for point in points if point.name in finished})
     environments = {name: read_json(out / name / "environment.json", Environment) for name in sorted(finished)}
     doubts = [doubt for name in environments for doubt in compare_user_code(environments[name], wanted[name]).doubts]
     if doubts:
@@ -392,7 +393,7 @@ def make_sequential_launcher(run_point: PointFn) -> Launcher:
             try:
                 run_point(point.scenario, out / point.name, progress=watch)
             except Exception as error:  # a failed point is reported in the table and must not abort the others
-                message = format_point_error(error)
+                message = describe_error(error)
             yield point, message
 
     return carry_out
@@ -427,18 +428,12 @@ def run_or_resume_point(
             go_on(folder, scenario, progress=progress, ray_address=ray_address)
 
 
-def format_point_error(error: Exception) -> str:
-    """Format an exception as a user-facing message, adding the type name unless it is a simdist error."""
-    return describe_error(error)
-
-
 def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObserver) -> None:
-    """Warn if a workload's inputs changed between the folder's runs, and about settings that no run used.
+    """Warn if a workload's model changed between the folder's runs, and about settings that no run used.
 
     Args:
         scenarios: each point's scenario by its folder under ``out``.
     """
-    data: dict[str, dict[str, str]] = {}
     unused = {}
     environments = {}
     for name, scenario in scenarios.items():
@@ -446,16 +441,8 @@ def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObse
             environment = read_json(out / name / "environment.json", Environment)
         except InputError:  # the point failed before it started
             continue
-        data.setdefault(repr(scenario.to_dict()["workload"]), {}).setdefault(str(environment.get("data_sha256")), name)
         environments[name] = environment
         unused[name] = scenario, [*filter(parse_unused_key, environment.get("notes") or ())]
-    for run in find_run_folders(out):
-        with suppress(InputError):  # reports name a damaged run
-            if run.name not in scenarios:
-                hashes = data.get(repr(read_yaml(run / "scenario.yaml").get("workload")), {})
-                hashes.setdefault(str(read_json(run / "environment.json", Environment).get("data_sha256")), run.name)
-    if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
-        board.print_line(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
     if mixed := join_first([*_iter_other_starts(scenarios, environments)], 4):
         board.print_line(f"warning: the model or its libraries changed between points ({mixed}), which affects losses")
     for name, shown in zip(unused, drop_shared_notes(list(unused.values())), strict=True):

@@ -27,15 +27,16 @@ from simdist.runs.start_state import (
     describe_start,
     pin_commits,
 )
-from simdist.runs.sweep.runner import Point, format_point_error
 from simdist.runs.user_code import pin_value
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import attach_commits
+from simdist.user_frames import describe_error
 
 if TYPE_CHECKING:
     from simdist.ray.tasks import FolderJob
+    from simdist.runs.sweep.runner import Point
 
 T = TypeVar("T")
 
@@ -112,7 +113,7 @@ def _build_starts(scenarios: Mapping[str, Scenario]) -> tuple[dict[str, SharedSt
         try:
             starts[name] = SharedStart(_describe_on_driver(pin_commits(scenario)), scenario.seed, None)
         except InputError as error:
-            failures[name] = format_point_error(error)
+            failures[name] = describe_error(error)
     return starts, failures
 
 
@@ -145,7 +146,7 @@ def _call(function: Callable[[Scenario], object], inputs: DriverInputs, folder: 
         with inputs.explain_errors(), preserve_user_state():
             result = function(scenario)
     except Exception as error:  # a failed point must not abort the others
-        return format_point_error(error)
+        return describe_error(error)
     folder.mkdir(parents=True)
     (folder / _RESULT_FILE).write_bytes(pickle.dumps(result))
     return ""
