@@ -8,7 +8,7 @@ methods by loss: for that, train longer, tune again and use several seeds.
 """
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import AsyncLocalSGD, DelayedNesterov, DiLoCo, LearningRate
@@ -29,7 +29,6 @@ def scenario() -> Scenario:
         schedule=AsyncLocalSGD(every=EVERY, outer=DelayedNesterov(lr=0.35), grace_period="20ms"),
         network=Star(bandwidth="1Gbit/s", latency="1ms"),
         compute=ComputeSettings(device="custom", peak_flops=2e9, mfu=1.0, speeds={3: 0.25}),
-        evaluation=EvaluationSettings(every=EVERY),
     )
 
 

@@ -11,7 +11,6 @@ import simdist
 from simdist import (
     ComputeSettings,
     EngineSettings,
-    EvaluationSettings,
     MeshSettings,
     Scenario,
     StudySettings,
@@ -38,7 +37,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked", threads=1),
     )
 
@@ -59,7 +57,6 @@ def study() -> StudySettings:
         quick={
             "base.steps": 60,
             "base.lr_schedule.warmup": 5,
-            "base.evaluation.every": 5,
             "base.workload.width": 32,
             "base.workload.depth": 1,
             "base.workload.context": 32,

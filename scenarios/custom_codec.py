@@ -15,7 +15,6 @@ from simdist import (
     CompressionSettings,
     ComputeSettings,
     EngineSettings,
-    EvaluationSettings,
     MeshSettings,
     Scenario,
     Sweep,
@@ -59,7 +58,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=10),
         engine=EngineSettings(name="stacked", threads=1),
     )
 

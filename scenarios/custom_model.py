@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
+from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
-from simdist.optimizers import AdamW, Muon
+from simdist.optimizers import Muon
 from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
 
@@ -78,11 +78,10 @@ def scenario() -> Scenario:
             roles={"inlet.weight": "embedding"},
         ),
         mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
-        optimizer=Muon(lr=0.01, auxiliary=AdamW(lr=5e-3)),
+        optimizer=Muon(lr=0.01),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=25),
     )
 
 

@@ -32,20 +32,19 @@ class NormalizedMomentum(Rule):
     """Momentum divided by its root mean square over the whole matrix (normalized SGD, Cutkosky & Mehta 2020).
 
     ``M <- mu M + (1 - mu) G``; ``X <- (1 - lr wd) X - lr sqrt(m n) M / ||M||_F``. Hidden matrices only; embeddings,
-    head and norms go to ``auxiliary``.
+    head and norms go to AdamW.
     """
 
     # The fields are the hyperparameters: `--set optimizer.mu=0.9`. `lr` and `weight_decay` are inherited.
     name: str = "normalized_momentum"
     mu: float = 0.95
-    auxiliary: AdamW = AdamW(lr=3e-3)
 
     # FLOPs per local parameter element, used to simulate compute time.
     operations: ClassVar[float] = 8.0
     supports_stacking = True  # leading dimensions may index workers
 
     def rule_for(self, role: str) -> Rule:
-        return self if role == "matrix" else self.auxiliary
+        return self if role == "matrix" else AdamW(lr=self.lr)
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> State:
         return State(torch.zeros_like(x))

@@ -35,14 +35,13 @@ class SimpleOrthDion(Rule):
     name: str = "simple_orth_dion"
     rank: PositiveInt = 8  # reduced to the shorter side of a smaller matrix
     beta: Fraction = 1.0  # the share of the residual that is kept
-    auxiliary: AdamW = AdamW(lr=1e-3)  # for embeddings, head and norms
 
     operations: ClassVar[float] = 5.0  # elementwise FLOPs per parameter
     by_matrix = True
     supports_stacking = True
 
     def rule_for(self, role: str) -> Rule:
-        return self if role == "matrix" else self.auxiliary
+        return self if role == "matrix" else AdamW(lr=self.lr)  # for embeddings, head and norms
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         # Replicas average the two factors instead of the gradient, if those are smaller.
@@ -100,7 +99,7 @@ def scenario() -> simdist.Scenario:
         steps=60,
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
         mesh=simdist.MeshSettings(replicas=2, shards=2),
-        optimizer=SimpleOrthDion(lr=0.03, weight_decay=0.01, auxiliary=AdamW(lr=3e-3)),
+        optimizer=SimpleOrthDion(lr=0.03, weight_decay=0.01),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=simdist.ComputeSettings(device="rtx4090"),
     )

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import simdist
-from simdist import EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import MeshSettings, Scenario, Sweep
 from simdist.network import ClientServer
 from simdist.optimizers import SGD
 from simdist.program import Worker
@@ -96,7 +96,6 @@ def scenario() -> Scenario:
         optimizer=SGD(lr=0.05),
         schedule=FedBR(every=30),
         network=ClientServer(bandwidth="10Mbit/s", latency="20ms"),
-        evaluation=EvaluationSettings(every=30),
     )
 
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist import EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import MeshSettings, Scenario, Sweep
 from simdist.optimizers import SGD
 from simdist.parallelism import Values
 from simdist.program import Worker
@@ -90,7 +90,6 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=1 + 5),  # the server and the clients
         optimizer=SGD(lr=0.05),
         schedule=FedPCA(every=5),
-        evaluation=EvaluationSettings(every=20),
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 import simdist
-from simdist import EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import MeshSettings, Scenario, Sweep
 from simdist.network import ClientServer
 from simdist.optimizers import SGD
 from simdist.schedules import FederatedProgram, FederatedSchedule, InputPerturbation, Job
@@ -45,7 +45,6 @@ def scenario() -> Scenario:
         optimizer=SGD(lr=0.2),
         schedule=FedPGD(),
         network=ClientServer(bandwidth="10Mbit/s", latency="20ms"),
-        evaluation=EvaluationSettings(every=20),
     )
 
 

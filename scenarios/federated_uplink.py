@@ -7,7 +7,7 @@ otherwise their defaults; none is tuned.
 """
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.network import ClientServer
 from simdist.optimizers import SGD
 from simdist.schedules import FedAvg
@@ -28,7 +28,6 @@ def scenario() -> Scenario:
         network=ClientServer(bandwidth="1Mbit/s", download="20Mbit/s", latency="20ms"),
         # A small model on slow devices has about the compute-to-traffic ratio of a larger model on phones.
         compute=ComputeSettings(device="custom", peak_flops=1e8, mfu=1.0),
-        evaluation=EvaluationSettings(every=10),
     )
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.network import ClientServer
 from simdist.optimizers import SGD
 from simdist.program import Worker
@@ -89,7 +89,6 @@ def scenario() -> Scenario:
         schedule=FedImpro(clients=40, every=10),
         network=ClientServer(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
-        evaluation=EvaluationSettings(every=10),
     )
 
 

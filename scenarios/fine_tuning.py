@@ -13,7 +13,7 @@ Requires `pip install 'simdist-testbed[transformers]'`.
 """
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
+from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.timing.overlap import Dataflow
@@ -36,7 +36,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=20),
     )
 
 

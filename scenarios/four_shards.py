@@ -4,7 +4,7 @@ python scenarios/four_shards.py
 """
 
 import simdist
-from simdist.optimizers import AdamW, OrthDion
+from simdist.optimizers import OrthDion
 from simdist.workloads import ByteGPT
 
 
@@ -14,7 +14,7 @@ def scenario() -> simdist.Scenario:
         steps=40,
         workload=ByteGPT(width=64, depth=2, context=64),
         mesh=simdist.MeshSettings(shards=4),
-        optimizer=OrthDion(lr=0.02, rank=8, form="momentum", beta=0.05, auxiliary=AdamW(lr=0.01)),
+        optimizer=OrthDion(lr=0.02, rank=8),
         compute=simdist.ComputeSettings(device="cpu-core"),
     )
 

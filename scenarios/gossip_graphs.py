@@ -24,7 +24,7 @@ def scenario() -> Scenario:
         schedule=Gossip(graph="ring", order="adapt_combine"),
         network=Star(bandwidth="10Mbit/s", latency="5ms"),
         compute=ComputeSettings(device="cpu-core"),
-        evaluation=EvaluationSettings(every=10, of="each"),
+        evaluation=EvaluationSettings(of="each"),
         engine=EngineSettings(name="stacked"),
     )
 

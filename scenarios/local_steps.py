@@ -6,7 +6,7 @@ DiLoCo sends a tenth or a fortieth of the bytes but makes less progress per step
 """
 
 import simdist
-from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, EngineSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import DiLoCo, EveryStep, LearningRate
@@ -26,7 +26,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )
 

@@ -9,7 +9,7 @@ The learning rates are not tuned, and the runs are short. See docs/compression.m
 import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
-from simdist.optimizers import AdamW, OrthDion
+from simdist.optimizers import OrthDion
 from simdist.schedules import LearningRate
 from simdist.timing.overlap import Dataflow
 from simdist.workloads import Decoder
@@ -24,9 +24,7 @@ def scenario() -> Scenario:
             width=64, depth=2, heads=4, kv_heads=1, hidden=256, vocabulary=512, tokenizer="bpe", context=64, batch=8
         ),
         mesh=MeshSettings(replicas=2, one_hop=True),
-        optimizer=OrthDion(
-            lr=0.02, rank_fraction=0.25, form="momentum", factor_codec="int4(bucket=64)", auxiliary=AdamW(lr=0.01)
-        ),
+        optimizer=OrthDion(lr=0.02, rank_fraction=0.25, form="momentum", factor_codec="int4(bucket=64)"),
         compression=CompressionSettings(
             replicas={"groups": {"embedding": "touched_rows(codec=bf16)", "head": "int8", "*": "bf16"}}
         ),
@@ -34,7 +32,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=simdist.EvaluationSettings(every=10),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )
 

@@ -11,7 +11,7 @@ sqrt(m/n), and AdamW at 0.003 for embeddings, head and norms.
 """
 
 import simdist
-from simdist import DiagnosticsSettings, EngineSettings, EvaluationSettings, Scenario
+from simdist import DiagnosticsSettings, EngineSettings, Scenario
 from simdist.optimizers import AdamW, OrthDion
 from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
@@ -37,7 +37,6 @@ def scenario() -> Scenario:
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
         # One thread fixes the summation order, which keeps the run bitwise reproducible.
         engine=EngineSettings(threads=1),
-        evaluation=EvaluationSettings(every=10),
         diagnostics=DiagnosticsSettings(every=10),
     )
 

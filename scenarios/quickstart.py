@@ -8,7 +8,7 @@ simdist retime runs/quickstart network.bandwidth=10Mbit/s,1Gbit/s
 import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, WireSettings
 from simdist.network import Sites
-from simdist.optimizers import AdamW, OrthDion
+from simdist.optimizers import OrthDion
 from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
@@ -21,8 +21,8 @@ def scenario() -> Scenario:
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
         # HSDP: each site holds one replica, sharded over its two workers. Two sites can average in one hop
         mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
-        # Orth-Dion, with Dion's momentum of 0.95, trains the hidden matrices. AdamW trains all other parameters
-        optimizer=OrthDion(lr=0.02, rank=8, form="momentum", beta=0.05, auxiliary=AdamW(lr=0.01)),
+        # Orth-Dion trains the hidden matrices. AdamW trains all other parameters
+        optimizer=OrthDion(lr=0.02, rank=8),
         # Send parameters, gradients and low-rank factors in bfloat16
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16"),
         # The link between the sites; those within a site are fast

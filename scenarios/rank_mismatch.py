@@ -40,7 +40,6 @@ def scenario() -> Scenario:
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
         overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
-        evaluation=simdist.EvaluationSettings(every=25),
         diagnostics=simdist.DiagnosticsSettings(every=10),
     )
 

@@ -8,7 +8,7 @@ small model on high-latency links.
 """
 
 import simdist
-from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, EngineSettings, MeshSettings, Scenario, Sweep
 from simdist.aggregation import SignFlip
 from simdist.network import Star
 from simdist.optimizers import AdamW
@@ -29,7 +29,6 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )
 

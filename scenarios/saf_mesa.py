@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist import EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import MeshSettings, Scenario, Sweep
 from simdist.optimizers import SGD
 from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
@@ -94,7 +94,6 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=2, one_hop=True),
         overlap=Dataflow(buckets="auto"),
         optimizer=SGD(lr=0.1, momentum=0.9),
-        evaluation=EvaluationSettings(every=30),
     )
 
 

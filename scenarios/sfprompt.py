@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.network import ClientServer
 from simdist.optimizers import AdamW
 from simdist.schedules import SplitLearning
@@ -95,7 +95,6 @@ def scenario() -> Scenario:
         schedule=SplitLearning(clients=16, every=10, cut="blocks.1", tail="tail", local_loss_steps=5),
         network=ClientServer(bandwidth="10Mbit/s", latency="10ms"),
         compute=ComputeSettings(device="cpu-core"),
-        evaluation=EvaluationSettings(every=10),
     )
 
 

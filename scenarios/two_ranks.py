@@ -25,7 +25,7 @@ def scenario() -> Scenario:
 
 
 def sweep() -> Sweep:
-    orth_dion = OrthDion(lr=0.02, rank_fraction=0.125, form="momentum", beta=0.05, auxiliary=AdamW(lr=0.002))
+    orth_dion = OrthDion(lr=0.02, rank_fraction=0.125)
     return Sweep(base=scenario(), methods={"AdamW": {}, "Orth-Dion": {"optimizer": orth_dion}})
 
 

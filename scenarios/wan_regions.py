@@ -10,7 +10,7 @@ cross-site rounds, of which low-rank methods need more.
 """
 
 import simdist
-from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSettings, Scenario, Sweep, WireSettings
+from simdist import ComputeSettings, EngineSettings, MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import Wan
 from simdist.optimizers import AdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
@@ -18,10 +18,9 @@ from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 WIDTH = 64
-AUXILIARY = AdamW(lr=3e-3)
 OPTIMIZERS: list[Rule] = [
     AdamW(lr=8e-3, weight_decay=0.1),
-    Muon(lr=0.08, weight_decay=0.1, scale="spectral", auxiliary=AUXILIARY),
+    Muon(lr=0.08, weight_decay=0.1, scale="spectral"),
     OrthDion(
         lr=0.16,
         weight_decay=0.1,
@@ -29,7 +28,6 @@ OPTIMIZERS: list[Rule] = [
         rank=WIDTH // 4,
         error_feedback="paper",
         beta=1.0,
-        auxiliary=AUXILIARY,
     ),
 ]
 
@@ -58,7 +56,6 @@ def scenario() -> Scenario:
         # balance. Latencies do not scale, so they keep realistic values.
         compute=ComputeSettings(device="custom", peak_flops=150e6, mfu=1.0),
         engine=EngineSettings(name="stacked"),
-        evaluation=EvaluationSettings(every=20),
     )
 
 

@@ -27,7 +27,7 @@ from simdist.optim import OrthDion
 from simdist.workloads.data.split import TensorBatches
 
 WIDTH, DEPTH, CONTEXT, BATCH, STEPS = 64, 4, 8, 32, 10
-SETTINGS: dict[str, Any] = {"lr": 0.02, "rank": 8, "weight_decay": 0.01, "auxiliary": {"lr": 3e-3}}
+SETTINGS: dict[str, Any] = {"lr": 0.02, "rank": 8, "weight_decay": 0.01}
 COMPRESSED: dict[str, Any] = {
     "form": "momentum",
     "factor_codec": "int4(bucket=64)",

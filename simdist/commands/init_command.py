@@ -81,7 +81,6 @@ ${torch}import simdist
 from simdist import (
     ComputeSettings,
     EngineSettings,
-    EvaluationSettings,
     MeshSettings,
     Scenario,
     StudySettings,
@@ -102,7 +101,7 @@ def scenario() -> Scenario:
         $workload
         # $meaning
         mesh=MeshSettings(replicas=$replicas, shards=$shards$one_hop),
-        # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02, auxiliary=AdamW(lr=0.003))
+        # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02)
         optimizer=AdamW(lr=0.003),
         # encoding of communicated tensors: `simdist list codecs`
         wire=WireSettings(params="bf16", grads="fp32"),
@@ -112,7 +111,6 @@ def scenario() -> Scenario:
         compute=ComputeSettings(device="cpu-core"),
         # communication overlaps the passes, and no message between replicas waits unless it must
         overlap=Dataflow(buckets="auto"),
-        evaluation=EvaluationSettings(every=10),
         # this machine batches the workers' tensors; name="ray", block="stacked" spreads one run over several cores
         engine=EngineSettings(name="stacked", threads=1),
     )
@@ -146,7 +144,7 @@ METHODS = {
 }
 #: What ``script.txt`` uses.
 _SCRIPT_IMPORTS = """
-from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, StudySettings, TuningSettings
+from simdist import ComputeSettings, MeshSettings, Scenario, StudySettings, TuningSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.testing import check_method

@@ -221,7 +221,6 @@ CLAIMS = [
 ]
 #: Places that cite a study without presenting its results as settings, with the reason.
 NOT_MEASURED = {
-    "docs/tutorial.md#Read the scenario": "it shows the untuned quickstart, and cites a study of another form",
     "scenarios/optimizers_study.py": "it defines a study, and has only the values at which tuning starts",
     "scenarios/token_budget_study.py": "it defines a study, and has only the values at which tuning starts",
     "scenarios/published_at_scale.py": "its settings are those of published runs",

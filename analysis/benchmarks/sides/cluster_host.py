@@ -18,7 +18,13 @@ PORT = 6379
 #: The longest wait for another host.
 START_SECONDS = 120
 INT4 = "int4(bucket=64)"
-RECIPE: dict[str, Any] = {"lr": 0.02, "rank_fraction": 0.25, "form": "momentum", "factor_codec": INT4}
+RECIPE: dict[str, Any] = {
+    "lr": 0.02,
+    "auxiliary": {"lr": 0.001},
+    "rank_fraction": 0.25,
+    "form": "momentum",
+    "factor_codec": INT4,
+}
 TABLES = {
     "groups": {"embedding": {"name": "touched_rows", "codec": INT4}, "head": {"name": "error_feedback", "codec": INT4}}
 }
@@ -95,6 +101,7 @@ def drive_run(job: Namespace, address: str) -> dict[str, list[float]]:
         "workload": {"name": "byte_gpt", **model, "batch": 1, "validation_batches": 1},
         "mesh": {"replicas": job.replicas, "shards": job.shards},
         "engine": {"name": "ray"},
+        "evaluation": {"every": 0},
     }
     timer = StepTimer(job)
 

@@ -26,6 +26,7 @@ def train(replicas: int, width: int, out: Path, address: str | None = None, loss
 
     settings = {
         "steps": SAVED_STEP + 2,
+        "evaluation": {"every": 0},
         "workload": {"name": "byte_gpt", "width": width, "depth": 2, "context": 8, "batch": 1, "validation_batches": 1},
         "mesh": {"replicas": replicas},
         "optimizer": {"name": "adamw", "lr": 0.001},

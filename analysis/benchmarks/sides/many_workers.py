@@ -22,6 +22,7 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 BASE = {
     "steps": 4,
+    "evaluation": {"every": 0},
     "workload": {"name": "byte_gpt", "width": 64, "depth": 2, "context": 8, "batch": 1, "validation_batches": 1},
     "compute": {"device": "cpu-core"},
     "overlap": {"policy": "dataflow"},

@@ -49,6 +49,7 @@ def write_scenario(given: argparse.Namespace, width: int, path: Path) -> None:
     optimizers = {"adamw": {}, "orth_dion": {"rank_fraction": 0.25}}
     scenario = {
         "steps": STEPS,
+        "evaluation": {"every": 0},
         "workload": models[given.model] | {"context": CONTEXT, "batch": 1, "validation_batches": 1},
         "mesh": {"shards": given.shards},
         "optimizer": {"name": given.optimizer, "lr": 0.001, **optimizers[given.optimizer]},

@@ -26,6 +26,7 @@ _BASE = {
     "workload.corpus": "torch",
     "workload.validation_batches": 64,
     "mesh.one_hop": False,
+    "optimizer.auxiliary.lr": 0.01,
     "compression": {},
     "wire": {"grads": "bf16", "factors": "bf16"},
     "lr_schedule.warmup": 20,
