@@ -70,6 +70,7 @@ def scenario() -> Scenario:
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
         overlap=Dataflow(buckets="auto"),
+        evaluation=simdist.EvaluationSettings(every=0),  # budgets compare final losses, on many validation batches
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )
 

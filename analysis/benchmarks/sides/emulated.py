@@ -58,7 +58,7 @@ def main() -> None:
     parser.add_argument("--every", type=int, default=1, help="report the times of rounds of this many steps")
     parser.add_argument("--untimed", type=int, default=1, help="leave out this many of the last times")
     given = parser.parse_args()
-    scenario = load_scenario(given.scenario, given.changes)
+    scenario = load_scenario(given.scenario, ["evaluation.every=0", *given.changes])
     first_step = FirstStep()
     first_step.watch()
     before, began = since_start(), time.perf_counter()

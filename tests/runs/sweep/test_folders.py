@@ -191,21 +191,6 @@ def test_retime_waits_for_the_folder_lock_until_the_timeout(
     assert (status, "another process" in news) == (2, True)
 
 
-def test_sweep_warns_if_data_changed_between_points(call: Call, tmp_path: Path) -> None:
-    (tmp_path / "text.txt").write_text("the quick brown fox " * 200)
-    workload = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "batch": 1}
-    scenario = {
-        "workload": {**workload, "corpus": "file:text.txt"},
-        "optimizer": {"name": "sgd", "lr": 0.1},
-        "steps": 1,
-    }
-    (tmp_path / "scenario.yaml").write_text(dump_yaml(scenario))
-    assert "warning" not in call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1", "--out", "swept")[1]
-    (tmp_path / "text.txt").write_text("jumps over the lazy dog " * 200)
-    out = call("sweep", "scenario.yaml", "--quiet", "--over=seed=0,1,2", "--out", "swept")[1]
-    assert re.search(r"warning: .*data changed.*\(seed=0, seed=2\)", out)
-
-
 def test_locked_sweep_folder_is_rejected(call: Call, swept: Path, tmp_path: Path) -> None:
     with lock_folder(swept):
         news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")

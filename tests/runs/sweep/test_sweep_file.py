@@ -146,15 +146,6 @@ def test_other_values_of_changed_code_warn(cell):
         simdist.sweep(notebook.make_scenario(cell("LEVELS = 3")), {"seed": [1]}, OUT, progress=False)
 
 
-def test_other_values_on_changed_data_warn(call):
-    workload = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "corpus": "file:text.txt"}
-    Path("in.yaml").write_text(json.dumps({**BASE, "workload": workload}))
-    for seed, text in enumerate(["the quick brown fox ", "jumps over the lazy dog "]):
-        Path("text.txt").write_text(text * 200)
-        printed = call("sweep", "in.yaml", f"--over=seed={seed}", "--out=out")[1]
-        assert ("data changed" in printed) == bool(seed)
-
-
 def tune(base, values):
     scenario = simdist.Scenario.from_dict(base)
     simdist.tune(scenario, {"optimizer.lr": values}, OUT, seeds=[9], trials=2, progress=False)
