@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
-from pydantic import Field
 from torch import Tensor
 from torch.nn.functional import pad
 
@@ -27,7 +26,7 @@ from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.rank_controller import active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
 from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
-from simdist.optimizers.spectral import AuxiliarySetting, Scale
+from simdist.optimizers.spectral import AuxiliarySetting, Scale, make_default_auxiliary
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat, PositiveFraction, PositiveInt
@@ -90,7 +89,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
     name: Literal["adadion_v3"] = "adadion_v3"
     scale: Scale = "none"
     left_side: LeftSide = "rows"
-    auxiliary: AuxiliarySetting = Field(default={"name": "adamw", "betas": (0.9, 0.999)})
+    auxiliary: AuxiliarySetting = make_default_auxiliary(betas=(0.9, 0.999))
     rank: PositiveInt | None = 64
     rank_fraction: PositiveFraction | None = None
     rank_min: PositiveInt = 8

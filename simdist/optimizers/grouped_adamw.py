@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from pydantic import Field
-
 from simdist.optimizers.adamw import AdamWBase
 from simdist.optimizers.base import Rule, optimizers
-from simdist.optimizers.spectral import AuxiliarySetting
+from simdist.optimizers.spectral import AuxiliarySetting, make_default_auxiliary
 
 
 @optimizers.register("grouped_adamw")
@@ -29,7 +27,7 @@ class GroupedAdamW(AdamWBase):
     """
 
     name: str = "grouped_adamw"
-    auxiliary: AuxiliarySetting = Field(default={"name": "adamw"})
+    auxiliary: AuxiliarySetting = make_default_auxiliary()
 
     def rule_for(self, role: str) -> Rule:
         return self if role == "matrix" else self.auxiliary

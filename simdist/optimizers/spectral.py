@@ -7,14 +7,14 @@ from abc import ABC
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
-from pydantic import Field, SerializeAsAny, ValidationInfo, ValidatorFunctionWrapHandler, WrapValidator, model_validator
+from pydantic import SerializeAsAny, ValidationInfo, ValidatorFunctionWrapHandler, WrapValidator, model_validator
 
 from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import Rule, optimizers
 from simdist.optimizers.lion import Lion
 from simdist.optimizers.sgd import SGD
 from simdist.settings import Coerced
-from simdist.settings.named_config import ComponentKind
+from simdist.settings.named_config import ComponentKind, to_plain_data
 
 Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "rank_comp"]
 
@@ -74,6 +74,11 @@ AuxiliarySetting: TypeAlias = Annotated[
 OptionalAuxiliary: TypeAlias = Annotated[Coerced[AdamW | None], WrapValidator(_inherit_rate)]
 
 
+def make_default_auxiliary(**settings: Any) -> AdamW:
+    """Return an AdamW whose rate is an unset placeholder, which the enclosing optimizer replaces with its own."""
+    return AdamW.model_construct(set(settings), lr=1.0, **settings)
+
+
 def accepts_auxiliary_sgd(kind: type[Rule]) -> bool:
     """Return whether an optimizer has an ``auxiliary`` setting of the type :data:`AuxiliarySetting`."""
     field = kind.model_fields.get("auxiliary")
@@ -93,7 +98,7 @@ class SpectralOptimizer(Rule, ABC):
     """
 
     scale: Scale
-    auxiliary: AuxiliarySetting = Field(default={"name": "adamw"})
+    auxiliary: AuxiliarySetting = make_default_auxiliary()
 
     by_matrix: ClassVar[bool] = True
 
@@ -104,7 +109,10 @@ class SpectralOptimizer(Rule, ABC):
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
             if given["auxiliary"].get("name", _AUXILIARY.default) != _AUXILIARY.default:
                 return given
-            given = {**given, "auxiliary": dict(cls.model_fields["auxiliary"].default) | given["auxiliary"]}
+            given = {
+                **given,
+                "auxiliary": to_plain_data(cls.model_fields["auxiliary"].default, ()) | given["auxiliary"],
+            }
         return given
 
     def rule_for(self, role: str) -> Rule:

@@ -23,9 +23,8 @@ from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMIN
 from simdist.runs.runner import execute_run, run
 from simdist.runs.start_state import StartState, pin_commits, review_resumed_start
 from simdist.runs.stored_defaults import StoredDefaults
-from simdist.runs.sweep.data_changes import check_same_data
 from simdist.runs.sweep.launcher import use_cluster
-from simdist.runs.sweep.runner import is_point_finished
+from simdist.runs.sweep.runner import check_same_data, is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario

@@ -13,6 +13,7 @@ from simdist.aggregation.attack_base import Attack, attacks
 from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
 from simdist.optimizers.swa import SWASettings
+from simdist.parallelism.job import is_validation_step
 from simdist.scenario.timing_config import MeshSettings
 from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind
@@ -142,6 +143,10 @@ class EvaluationSettings(Settings):
     ema: Annotated[PositiveFloat, Field(lt=1)] | None = None
     of: Literal["mean", "each", "both"] = "mean"
     swa: SWASettings | None = None
+
+    def count_validations(self, steps: int) -> int:
+        """Return how often a run of ``steps`` steps computes the validation loss."""
+        return 1 + sum(is_validation_step(step, self.every) for step in range(1, steps))
 
 
 class DiagnosticsSettings(Settings):

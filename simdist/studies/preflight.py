@@ -9,7 +9,6 @@ from pathlib import Path
 
 from simdist.errors import InputError, SimdistError
 from simdist.machine.tempdirs import locked_tempdir
-from simdist.parallelism.job import is_validation_step
 from simdist.runs import runner
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_runs
@@ -108,6 +107,6 @@ def _estimate_wall_times(scenario: Scenario, folder: Path) -> tuple[float, float
         return (float(wall[-1]) * scenario.steps / len(wall),) * 2
     step = float(wall[-2] - wall[0]) / (len(wall) - 2)
     evaluation = max(0.0, float(wall[-1] - wall[-2]) - step)
-    evaluations = 1 + sum(is_validation_step(step, scenario.evaluation.every) for step in range(1, scenario.steps))
+    evaluations = scenario.evaluation.count_validations(scenario.steps)
     training = float(wall[0]) + step * (scenario.steps - 1)
     return training + evaluation, training + evaluation * evaluations

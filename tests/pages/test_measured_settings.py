@@ -64,7 +64,7 @@ def test_omitted_and_added_settings_are_differences():
     optimizer = {key: x for key, x in measured.to_dict()["optimizer"].items() if key != "auxiliary"}
     changed = measured.to_dict() | {"optimizer": optimizer, "clip_grad_norm": 1.0, "engine": {"name": "inline"}}
     differences = find_differences(simdist.Scenario.from_dict(changed), measured)
-    assert differences == {"optimizer.auxiliary.lr": (0.001, 0.005), "clip_grad_norm": (1.0, None)}
+    assert differences == {"optimizer.auxiliary.lr": (None, 0.005), "clip_grad_norm": (1.0, None)}
 
 
 def test_citing_sections_are_recognized():

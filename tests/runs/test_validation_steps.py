@@ -38,7 +38,7 @@ def list_validated(run):
 
 def test_default_steps_are_few_and_close_at_any_length():
     steps = np.array([step for step in range(1, 100_001) if is_validation_step(step, "auto")])
-    assert len(steps) == 40
+    assert len(steps) == SCENARIO.evaluation.count_validations(100_000) == 40
     late = steps[steps >= 30]
     assert (late[1:] / late[:-1]).max() == pytest.approx(4 / 3)
 

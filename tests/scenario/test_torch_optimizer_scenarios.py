@@ -177,7 +177,7 @@ def test_unsupported_optimizer_settings_are_rejected_with_the_reason(choice: Any
 
 def test_matrix_only_optimizer_rejects_vectors_before_the_run() -> None:
     muon = scenario("torch.optim:Muon")
-    with pytest.raises(InputError, match=r"of shape \(8,\).*2D parameters.*optimizer\.auxiliary: \{lr: 0\.001\}"):
+    with pytest.raises(InputError, match=r"of shape \(8,\).*2D parameters.*optimizer\.auxiliary=adamw"):
         muon.optimizer.check((8,), "bias", muon.mesh.shape)
     check_fits(muon, build_task(muon).units)
 

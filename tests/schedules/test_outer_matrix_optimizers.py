@@ -67,20 +67,18 @@ def test_the_default_auxiliary_is_the_schedules_own_optimizer(schedule, rule):
     scenario = build(schedule, rule)
     assert getattr(scenario.schedule, key).auxiliary == default
     assert simdist.Scenario.from_dict(scenario.to_dict()) == scenario
-    assert not list_notes(scenario, f"schedule.{key}.auxiliary")
 
 
 @pytest.mark.parametrize("schedule", ["diloco", "fedavg"])
-@pytest.mark.parametrize(("lr", "notes"), [(0.001, 1), (0.03, 0)])
-def test_a_stored_auxiliary_stays_and_an_inner_rate_is_named(schedule, lr, notes):
+@pytest.mark.parametrize("lr", [0.001, 0.03])
+def test_a_stored_auxiliary_stays(schedule, lr):
     key, _ = PLACES[schedule]
     scenario = build(schedule, Muon(lr=0.1, auxiliary=AdamW(lr=lr)).model_dump())
     assert getattr(override(scenario, {"schedule.every": 2}).schedule, key).auxiliary == AdamW(lr=lr)
-    assert len(list_notes(scenario, f"schedule.{key}.auxiliary")) == notes
 
 
-def test_the_inner_default_is_unchanged():
-    assert override(build("diloco", NESTEROV), {"optimizer": Muon(lr=0.1)}).optimizer.auxiliary == AdamW(lr=0.001)
+def test_an_inner_optimizer_keeps_adamw():
+    assert override(build("diloco", NESTEROV), {"optimizer": Muon(lr=0.1)}).optimizer.auxiliary == AdamW(lr=0.1)
 
 
 @pytest.mark.parametrize(

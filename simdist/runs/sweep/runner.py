@@ -6,29 +6,33 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
+from simdist.runs.builders import build_task
+from simdist.runs.input_consistency import describe_workload
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.start_state import StartState, describe_other_versions
 from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep import grid as combinations
-from simdist.runs.sweep.data_changes import check_same_data
 from simdist.runs.sweep.global_batch import describe_growing_batch, hold_global_batch
 from simdist.runs.sweep.naming import LABEL
+from simdist.runs.sweep.shared_starts import inspect_model
 from simdist.runs.sweep.sweep_file import write_sweep_file
-from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
+from simdist.runs.user_code import compare_user_code, pin_user_code, pin_value, watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
 from simdist.settings.units import format_time
 from simdist.storage.atomic import write_text_atomically
 from simdist.storage.config_diff import describe_differences, flatten_config, flatten_with_indices
 from simdist.storage.migration.added_keys import adopt_added_keys
+from simdist.storage.migration.data_hashes import explain_old_hash
 from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.storage.schemas import (
     Environment,
@@ -151,6 +155,36 @@ def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: boo
             "a value that affects training, choose another --out"
         )
     return finished
+
+
+def check_same_data(runs: Mapping[Path, Scenario]) -> None:
+    """Raise InputError if the data of a run's scenario has changed since the run in that folder started.
+
+    A command loads each workload once per seed, on a node if it has a cluster.
+    """
+    stale = []
+    for folder, scenario in runs.items():
+        file = folder / "environment.json"
+        environment = read_json(file, Environment)
+        if environment.get("data_sha256") is None:
+            continue
+        key = "data", describe_workload(scenario), scenario.seed, environment["data_sha256"]
+        compare = partial(_has_same_data, environment, file.stat().st_mtime)
+        if not pin_value(key, partial(inspect_model, compare, scenario)):
+            stale.append(str(folder))
+    if stale:
+        raise InputError(
+            f"--out: got {stale[0]!r}, whose data has changed since the run started; expected the same files: choose "
+            f"another --out, or delete {f'all {len(stale)} such runs' if stale[1:] else 'this one'}: "
+            f"rm -r {shlex.join(stale)}"
+        )
+
+
+def _has_same_data(environment: Mapping[str, Any], written: float, scenario: Scenario) -> bool:
+    task = build_task(scenario, hosts_workers=False)
+    if task.data_hash == environment.get("data_sha256"):
+        return True
+    return explain_old_hash(written, scenario.to_dict()["workload"], task, environment) is not None
 
 
 def _reject_symlink(folder: Path) -> Literal[False]:

@@ -27,6 +27,7 @@ from simdist.runs.start_state import (
     describe_start,
     pin_commits,
 )
+from simdist.runs.sweep.grid import GridPoint
 from simdist.runs.user_code import pin_value
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
@@ -36,7 +37,6 @@ from simdist.user_frames import describe_error
 
 if TYPE_CHECKING:
     from simdist.ray.tasks import FolderJob
-    from simdist.runs.sweep.runner import Point
 
 T = TypeVar("T")
 
@@ -87,7 +87,7 @@ def inspect_model(function: Callable[[Scenario], T], scenario: Scenario) -> T:
     return results[name]
 
 
-def find_starts(points: Sequence[Point]) -> tuple[dict[str, SharedStart], dict[str, str]]:
+def find_starts(points: Sequence[GridPoint[Scenario]]) -> tuple[dict[str, SharedStart], dict[str, str]]:
     """Have a node build each workload that this command has not yet built.
 
     Returns:

@@ -119,7 +119,7 @@ def test_an_advantage_is_removed_or_named_in_every_output(advantage, tmp_path, c
 
 
 def test_every_condition_has_an_advantage_that_tests_it():
-    tested = {condition for _, _, condition in ADVANTAGES.values()} | {"connections", "auxiliary rate"}
+    tested = {condition for _, _, condition in ADVANTAGES.values()} | {"connections"}
     assert tested >= {condition.name for condition in CONDITIONS}
 
 

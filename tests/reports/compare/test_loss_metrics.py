@@ -48,10 +48,13 @@ def test_target_is_the_worst_final_loss_of_runs_that_learned(write_run, tmp_path
     assert choose_target(runs, 3.0).loss == 3.0
 
 
-def test_training_loss_decides_where_some_run_has_no_validation_curve(write_run, tmp_path: Path) -> None:
+def test_training_loss_decides_only_where_some_run_has_no_validation_loss(write_run, tmp_path: Path) -> None:
     write_run("a")
     assert choose_loss_kind(find_runs([tmp_path])) == "validation"
     write_run("b", val_every=200)
+    write_run("c", val_every=0, cut=50, status="diverged")
+    assert choose_loss_kind(find_runs([tmp_path])) == "validation"
+    write_run("d", val_every=0)
     assert choose_loss_kind(find_runs([tmp_path])) == "training"
 
 

@@ -130,9 +130,9 @@ def test_seeds_that_never_get_there_are_counted(write_run, tmp_path: Path) -> No
 
 
 def test_a_target_on_the_training_curve_is_found_in_the_table(write_run, tmp_path: Path) -> None:
-    """Validation at the end alone gives no curve: the target is a smoothed training loss, which stands beside it."""
+    """A script that validates once has no curve: the target is a smoothed training loss, which stands beside it."""
     for name, rate in (("adamw", 0.02), ("muon", 0.03)):
-        write_run(name, optimizer=name, rate=rate, val_every=200)
+        write_run(name, optimizer=name, rate=rate, val_every=200, settings={"launch.script": f"{name}.py"})
     comparison = compare([tmp_path])
     assert (comparison.final_kind, comparison.target.kind) == ("validation", "training")
     table = method_table(comparison)

@@ -10,12 +10,13 @@ import pytest
 from simdist.errors import InputError
 from simdist.reports.compare import metric_targets
 from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.loss_metrics import Target
 from simdist.reports.compare.time_to_target import write_time_to_target
 
 
 @pytest.fixture
 def parse(monkeypatch):
-    monkeypatch.setattr(metric_targets, "choose_loss_kind", lambda runs: "validation")
+    monkeypatch.setattr(metric_targets, "choose_target", lambda runs, loss: Target(loss, "validation", ""))
     columns = {"loss": [3, np.nan, 2], "accuracy": [2, 0, 1], "f1": [1, 0, 2], "error": [2, 9, 1], "flat": [1, 5, 1]}
     steps = {f"val_{name}": np.array(values, dtype=float) for name, values in columns.items()}
     return lambda text: metric_targets.parse_target(text, [SimpleNamespace(label="A", finished=True, steps=steps)])

@@ -1,4 +1,4 @@
-"""A report repeats what training said about its runs, and names an auxiliary learning rate that nobody chose."""
+"""A report repeats what training said about its runs."""
 
 import html
 from dataclasses import replace
@@ -7,12 +7,8 @@ import pytest
 
 import simdist
 from simdist.commands.report_command import report_command
-from simdist.optimizers.base import optimizers
-from simdist.reports.compare.comparison import compare, compare_runs
-from simdist.reports.compare.conditions import AUXILIARY_RATE
-from simdist.reports.compare.run_conditions import DEFAULT_AUXILIARY_LR
+from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.warnings import describe_training_notes, explain_one_replica
-from simdist.storage.tuning_file import TuningFile, TuningRecord
 from tests.runs.resumed_runs import report_quickly
 
 BASE = {
@@ -70,43 +66,3 @@ def test_notes_on_the_engine_and_on_retimed_settings_are_left_out(runs):
     run = replace(runs["Dense"], changes={"compute.contention": 0})
     run.training_environment["notes"] += ["engine: is slow", "engine.chunk: has no effect"]
     assert [note.split(": ")[1] for note in describe_training_notes([run])] == ["lr_schedule.warmup"]
-
-
-def with_auxiliary(rate):
-    return LOW_RANK | {"auxiliary": {"name": "adamw", "lr": rate}}
-
-
-def find_unequal_rates(comparison):
-    differences = (one for one in comparison.data.differences if one.condition is AUXILIARY_RATE)
-    return [by_label for one in differences for by_label in one.values.values()]
-
-
-@pytest.mark.parametrize(
-    ("dense", "thin", "is_named"),
-    [
-        (BASE["optimizer"], [with_auxiliary(0.001)], True),
-        (BASE["optimizer"], [{"name": "sam", "lr": 0.02, "base": with_auxiliary(0.001)}], True),
-        (with_auxiliary(0.01) | {"name": "dion"}, [with_auxiliary(0.001)], True),
-        ({"name": "adamw", "lr": 0.001}, [with_auxiliary(0.001)], False),
-        ({"name": "adamw", "lr": 0.001}, [with_auxiliary(0.003)], False),
-        (BASE["optimizer"], [with_auxiliary(0.001), with_auxiliary(0.003)], False),
-    ],
-    ids=["default", "wrapped", "only the rival chose", "equal", "chosen", "swept"],
-)
-def test_an_untouched_auxiliary_rate_is_an_unequal_condition(runs, dense, thin, is_named):
-    sides = [*((runs["Thin"], one) for one in thin), (runs["Dense"], dense)]
-    comparison = compare_runs([replace(run, scenario=run.scenario | {"optimizer": one}) for run, one in sides])
-    assert find_unequal_rates(comparison) == [{"Dense": "0.01", "Thin": "0.001"}] * is_named
-
-
-@pytest.mark.parametrize(("key", "is_named"), [("optimizer.lr", True), ("optimizer.auxiliary.lr", False)])
-def test_a_default_rate_that_tuning_chose_is_not_named(folder, key, is_named):
-    search = {"chosen": {key: 0.001}, "trials": [{"changes": {key: rate}} for rate in (0.001, 0.003)]}
-    record = TuningRecord(folder, TuningFile.model_validate({"methods": {"Thin": search}}))
-    assert bool(find_unequal_rates(replace(compare([folder]), tunings=[record]))) == is_named
-
-
-def test_all_built_in_optimizers_have_the_same_default_auxiliary_rate():
-    fields = (optimizers.get(name).model_fields.get("auxiliary") for name in optimizers.names())
-    defaults = (field.get_default(call_default_factory=True) for field in fields if field)
-    assert {default.lr for default in defaults if default} == {DEFAULT_AUXILIARY_LR}

@@ -7,7 +7,7 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.runs.resume import start_or_resume
-from simdist.runs.sweep import data_changes
+from simdist.runs.sweep import runner
 
 WORKLOAD = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "validation_batches": 1}
 
@@ -33,7 +33,7 @@ def resume(scenario):
 
 
 @pytest.mark.parametrize(("train", "stale"), [(sweep, "all 2"), (tune, "all 2"), (resume, "this one")])
-def test_finished_runs_are_reused_until_their_data_changes(scenario, train, stale):
+def test_finished_runs_are_reused_until_their_runner(scenario, train, stale):
     train(scenario)
     written = {file: file.stat().st_mtime_ns for file in Path("out").rglob("steps.parquet")}
     train(scenario)
@@ -45,8 +45,8 @@ def test_finished_runs_are_reused_until_their_data_changes(scenario, train, stal
 
 def test_points_of_one_workload_load_it_once(scenario, monkeypatch):
     built = []
-    build = data_changes.build_task
-    monkeypatch.setattr(data_changes, "build_task", lambda one, **options: built.append(one) or build(one, **options))
+    build = runner.build_task
+    monkeypatch.setattr(runner, "build_task", lambda one, **options: built.append(one) or build(one, **options))
     sweep(scenario)
     assert not built
     sweep(scenario)
