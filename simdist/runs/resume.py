@@ -23,8 +23,7 @@ from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMIN
 from simdist.runs.runner import execute_run, run
 from simdist.runs.start_state import StartState, pin_commits, review_resumed_start
 from simdist.runs.stored_defaults import StoredDefaults
-from simdist.runs.sweep.launcher import use_cluster
-from simdist.runs.sweep.runner import check_same_data, is_point_finished
+from simdist.runs.sweep.runner import is_point_finished
 from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
@@ -120,8 +119,8 @@ def start_or_resume(scenario: Scenario, folder: Path, **options: Any) -> bool:
             print_notice(note)
         if not is_point_finished(folder.resolve(), scenario.to_dict()):
             return resume_locked(folder, scenario, **options)
-        with use_cluster(options.get("ray_address"), None):
-            check_same_data({folder.resolve(): scenario})
+        with preserve_user_state(), open_job(restore_model(scenario, folder), options.get("ray_address")) as (host, _):
+            _compare_data(folder, host, read_json(folder / "environment.json", Environment))
         return False
 
 

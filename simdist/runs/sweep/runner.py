@@ -146,7 +146,7 @@ def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: boo
     finished = {
         name for name in wanted if is_point_finished(out / name, wanted[name], or_diverged=or_diverged, others=stale)
     }
-    check_same_data({out / point.name: point.scenario for point in points if point.name in finished})
+    _check_same_data({out / point.name: point.scenario for point in points if point.name in finished})
     environments = {name: read_json(out / name / "environment.json", Environment) for name in sorted(finished)}
     doubts = [doubt for name in environments for doubt in compare_user_code(environments[name], wanted[name]).doubts]
     if doubts:
@@ -157,7 +157,7 @@ def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: boo
     return finished
 
 
-def check_same_data(runs: Mapping[Path, Scenario]) -> None:
+def _check_same_data(runs: Mapping[Path, Scenario]) -> None:
     """Raise InputError if the data of a run's scenario has changed since the run in that folder started.
 
     A command loads each workload once per seed, on a node if it has a cluster.

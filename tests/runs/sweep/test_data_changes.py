@@ -32,13 +32,13 @@ def resume(scenario):
     start_or_resume(scenario, Path("out"), progress=False)
 
 
-@pytest.mark.parametrize(("train", "stale"), [(sweep, "all 2"), (tune, "all 2"), (resume, "this one")])
+@pytest.mark.parametrize(("train", "stale"), [(sweep, "delete all 2"), (tune, "delete all 2"), (resume, "new run")])
 def test_finished_runs_are_reused_until_their_runner(scenario, train, stale):
     train(scenario)
     written = {file: file.stat().st_mtime_ns for file in Path("out").rglob("steps.parquet")}
     train(scenario)
     Path("text.txt").write_text("jumps over the lazy dog " * 200)
-    with pytest.raises(InputError, match=f"whose data has changed.*delete {stale}"):
+    with pytest.raises(InputError, match=f"whose data has changed.*{stale}"):
         train(scenario)
     assert written == {file: file.stat().st_mtime_ns for file in Path("out").rglob("steps.parquet")}
 
