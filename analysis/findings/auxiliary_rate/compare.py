@@ -5,6 +5,7 @@ README.md has the design and the result.
 
 from __future__ import annotations
 
+import argparse
 import csv
 import math
 from collections.abc import Iterator
@@ -104,7 +105,9 @@ def train_llama(width: int, is_scheduled: bool, lr: float, rule: str) -> float:
 
 
 def main() -> None:
-    with Path(__file__).with_name("losses.csv").open("w", buffering=1) as file:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--out", type=Path, default=Path(__file__).with_name("losses.csv"), help="the file to write")
+    with parser.parse_args().out.open("w", buffering=1) as file:
         writer = csv.writer(file, lineterminator="\n")
         writer.writerow(["series", "optimizer", "lr", "rule", "val_loss"])
         for *keys, loss in chain(run_scenarios(), run_baselines()):
