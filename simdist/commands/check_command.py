@@ -20,13 +20,14 @@ from simdist.runs.sweep.naming import value_label
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.runs.transfer_settings import add_transfer_notes
-from simdist.scenario import Scenario, Sweep
+from simdist.scenario import KINDS, Scenario, Sweep
 from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, parse_set, read_data
 from simdist.scenario.overrides import override
 from simdist.scenario.size_limits import estimate_memory
 from simdist.schedules import Job
+from simdist.settings.named_config import to_plain_data
 from simdist.settings.units import format_size
 from simdist.storage.unused_settings import drop_shared_notes
 from simdist.studies.budgets import list_budget_notes
@@ -94,7 +95,10 @@ def _select_changes(settings: BaseModel, plain: Mapping[str, Any]) -> dict[str, 
     changes = {}
     for key, field in type(settings).model_fields.items():
         value = getattr(settings, key)
-        if key not in plain or value == field.get_default(call_default_factory=True, validated_data={}):
+        default = field.get_default(call_default_factory=True, validated_data={})
+        if key not in plain or value == default:
+            continue
+        if isinstance(default, BaseModel) and plain[key] == to_plain_data(default, KINDS):  # it inherits a value
             continue
         changes[key] = plain[key]
         if isinstance(value, BaseModel) and isinstance(plain[key], Mapping):

@@ -160,4 +160,4 @@ def _find_momentum_key(rule: Rule) -> str | None:
 
 
 def _replace_settings(rule: Rule, settings: dict[str, Any]) -> Rule:
-    return make_rule(type(rule), {key: getattr(rule, key) for key in rule.model_fields_set} | settings)
+    return make_rule(type(rule), {key: getattr(rule, key) for key in rule.model_fields_set | {"lr"}} | settings)

@@ -153,6 +153,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     keep_figures(monkeypatch, "time_vs_bandwidth")
     small = [
         "steps=5",  # a round of MuLoCo
+        "evaluation.every=1",
         "lr_schedule.warmup=0",
         "workload.width=16",
         "workload.depth=1",

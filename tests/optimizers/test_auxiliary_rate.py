@@ -72,5 +72,7 @@ def test_an_invalid_rate_is_reported_once():
 @pytest.mark.parametrize(("settings", "expected"), [({}, 0.02), ({"auxiliary": {"lr": 0.003}}, 0.003)])
 def test_torch_parameter_groups_get_the_same_rates(settings, expected):
     model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
+    given = [{"params": model[1].weight}, {"params": model[0].weight, "role": "embedding", "betas": (0.5, 0.9)}]
+    assert simdist.optim.OrthDion(given, lr=0.02, rank=2, **settings).param_groups[1]["lr"] == expected
     groups = simdist.optim.OrthDion(model, lr=0.02, rank=2, **settings).param_groups
     assert [group["lr"] for group in groups] == [0.02, expected, expected, expected]
