@@ -7,7 +7,7 @@ between replicas. Each learning rate was chosen among three values on another se
 """
 
 import simdist
-from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
+from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import AdamW, NAdam
 from simdist.schedules import AsyncMesh, LearningRate, Pipeline, Subspace
@@ -29,6 +29,7 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="200us"),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="custom", peak_flops=2e10, mfu=1.0),
+        evaluation=EvaluationSettings(every=10),
     )
 
 
