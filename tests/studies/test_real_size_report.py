@@ -45,7 +45,7 @@ def study(tmp_path_factory):
     }
     methods = {
         "AdamW": {},
-        "Muon": {"optimizer": {"name": "muon", "lr": 0.1}},
+        "Muon": {"optimizer": {"name": "muon", "lr": 0.1, "auxiliary": {"lr": 0.001}}},
         "Sparse": {"wire.grads": "topk(k=25)", "accumulate": 2},
         "Mine": {"optimizer": {"name": f"{folder / 'method.py'}:MyOptimizer", "lr": 0.025}},
     }
