@@ -12,7 +12,6 @@ from typing import Any
 import simdist
 from simdist import CheckpointSettings, ComputeSettings, EngineSettings, MeshSettings, Scenario, Sweep
 from simdist.optimizers import SGD
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import Digits
 
 FAULTY, BETA, LR = 3, 0.9, 0.5
@@ -27,7 +26,6 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=10),
         optimizer=SGD(lr=LR * (1 - BETA), momentum=BETA),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked", threads=1),
         checkpoint=CheckpointSettings(save_model=True),
     )

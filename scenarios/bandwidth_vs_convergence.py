@@ -16,7 +16,6 @@ from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSet
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 OUT = "runs/bandwidth_vs_convergence"
@@ -74,7 +73,6 @@ def scenario(validation_batches: int = 64) -> Scenario:
         ),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         # An actor that holds all eight workers waits for no peer, so two runs at a time beat two actors per run.
         engine=EngineSettings(name="ray", block="stacked", actors=1),
         evaluation=EvaluationSettings(every=20),

@@ -20,7 +20,6 @@ from simdist.aggregation import ErrorFeedback
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -36,7 +35,6 @@ def scenario() -> Scenario:
         clip_grad_norm=1.0,
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked", threads=1),
     )
 

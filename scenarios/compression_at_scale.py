@@ -16,7 +16,6 @@ import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, WireSettings
 from simdist.network import RailOptimised
 from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import Decoder
 
 
@@ -42,7 +41,6 @@ def scenario() -> Scenario:
         network=RailOptimised(bandwidth="400Gbit/s", latency="5us", collectives="nccl"),
         # Best case: overlapped communication does not slow compute. None applies the H100 slowdown.
         compute=ComputeSettings(device="h100", mfu=0.4, contention=0),
-        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -9,7 +9,6 @@ import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.aggregation import FullGradientAggregator, Members, SignFlip, Tensors
 from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -31,7 +30,6 @@ def scenario() -> Scenario:
         steps=30,
         workload=ByteGPT(width=32, depth=1, heads=2, context=32, batch=8),
         mesh=MeshSettings(replicas=4),
-        overlap=Dataflow(buckets="auto"),
         optimizer=AdamW(lr=0.01),
         attack=SignFlip(workers=1, scale=10),
         compression=CompressionSettings(replicas=MedianClipping()),

@@ -23,7 +23,6 @@ from simdist.aggregation import ErrorFeedback
 from simdist.codecs import Codec, Noise, Payload, pack, unpack
 from simdist.network import Star
 from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -57,7 +56,6 @@ def scenario() -> Scenario:
         compression=CompressionSettings(replicas=ErrorFeedback(codec=Ternary())),
         network=Star(bandwidth="100Mbit/s", latency="50us"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked", threads=1),
     )
 

@@ -18,7 +18,6 @@ import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import Muon
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
 
 CLASSES = 3
@@ -77,11 +76,10 @@ def scenario() -> Scenario:
             # Roles decide which parameters Muon treats as matrices; the 48 x 2 inlet is better off with AdamW.
             roles={"inlet.weight": "embedding"},
         ),
-        mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
+        mesh=MeshSettings(replicas=2, shards=2),
         optimizer=Muon(lr=0.01),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -18,7 +18,6 @@ from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW, Rule, Stack
 from simdist.program import Worker
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -73,11 +72,10 @@ def scenario() -> Scenario:
         steps=60,
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
         # HSDP: two replicas of two shards
-        mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
+        mesh=MeshSettings(replicas=2, shards=2),
         optimizer=NormalizedMomentum(lr=4e-3, weight_decay=0.1),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="rtx4090"),
-        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -15,7 +15,6 @@ from simdist.network import Star
 from simdist.optimizers import SGD, AdamW
 from simdist.program import MeshShape, Worker
 from simdist.schedules import Job, Outer, OuterLoopState, Program, Replica, Report, Schedule
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -74,7 +73,6 @@ def scenario() -> Scenario:
         schedule=PostLocal(),
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )
 

@@ -15,7 +15,6 @@ from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.communication.algorithms import Moves, Phase, Plan, Ring
 from simdist.network import Rate, Topology, add_link
 from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -60,7 +59,6 @@ def scenario() -> Scenario:
         optimizer=AdamW(lr=0.01),
         network=Dumbbell(bandwidth="100Mbit/s", latency="5ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )
 

@@ -14,7 +14,6 @@ from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSet
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Bandwidths of the slow link between the sites.
@@ -70,7 +69,6 @@ def scenario(validation_batches: int = 64) -> Scenario:
         ),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="ray", block="stacked"),
         evaluation=EvaluationSettings(every=20),
         diagnostics=simdist.DiagnosticsSettings(every=24),

@@ -16,7 +16,6 @@ import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import Transformers
 
 
@@ -31,11 +30,10 @@ def scenario() -> Scenario:
             context=64,
             batch=4,
         ),
-        mesh=MeshSettings(replicas=2, one_hop=True),
+        mesh=MeshSettings(replicas=2),
         optimizer=AdamW(lr=3e-3),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -14,7 +14,6 @@ from simdist import MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: The optimizer of the embeddings, the head and the norms.
@@ -41,7 +40,6 @@ def scenario() -> Scenario:
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="1Gbit/s", latency="5us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=10),
         engine=simdist.EngineSettings(name="ray", block="stacked"),
     )

@@ -10,7 +10,6 @@ from simdist import ComputeSettings, EngineSettings, MeshSettings, Scenario, Swe
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import DiLoCo, EveryStep, LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -25,7 +24,6 @@ def scenario() -> Scenario:
         schedule=DiLoCo(every=10),
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked"),
     )
 

@@ -13,7 +13,6 @@ from simdist import MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW, GroupedAdamW, Muon, OrthDion
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Steps between synchronizations.
@@ -56,7 +55,6 @@ def scenario() -> Scenario:
         wire=WireSettings(grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=EVERY),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )

@@ -14,7 +14,6 @@ from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireS
 from simdist.network import Star
 from simdist.optimizers import AdamW, GroupedAdamW, Muon, OrthDion
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Steps between synchronizations.
@@ -29,7 +28,7 @@ ORTH_DION = OrthDion(lr=0.12, form="momentum", rank_fraction=0.25, left_side="co
 
 METHODS: dict[str, dict[str, Any]] = {
     "AdamW": {},
-    "Muon": {"optimizer": MUON},
+    "Muon": {"optimizer": MUON, "optimizer.form": "owner"},  # as in the findings; the default sends less
     "Orth-Dion": {"optimizer": ORTH_DION},
     "PowerSGD": {"compression.replicas": {"name": "powersgd", "rank": 4}},
     "DiLoCo": {"schedule": {"name": "diloco", "every": EVERY}},
@@ -73,7 +72,6 @@ def scenario() -> Scenario:
         wire=WireSettings(grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=EVERY),
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )

@@ -14,7 +14,6 @@ from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireS
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 # Fix the side of the factor U so that it is the same for every method and mesh.
@@ -59,7 +58,6 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=10),
         # Keep the final parameters for later analysis.
         checkpoint=simdist.CheckpointSettings(every=200, keep=1),

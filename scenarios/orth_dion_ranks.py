@@ -11,7 +11,6 @@ from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import OrthDion
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import Decoder
 
 
@@ -31,7 +30,6 @@ def scenario() -> Scenario:
         lr_schedule=LearningRate(shape="linear", decay_fraction=0.2),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )
 

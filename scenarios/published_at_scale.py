@@ -18,7 +18,8 @@ import simdist
 GBITS = [0.1, 0.3, 1, 3, 10, 30, 100, 300]
 ASSUMED = "Assumed: default software, 1 ms latency, no TCP window limit, bf16 gradients, 1M tokens per step at 1.3B."
 LINK = {"network.bandwidth": "1Gbit/s", "network.latency": "1ms", "network.window": "1TB"}
-SHARED: dict[str, Any] = {**LINK, "wire.grads": "bf16", "workload.context": 2048, "workload.batch": 8}
+EXCHANGE = {"wire.grads": "bf16", "mesh.one_hop": True}
+SHARED: dict[str, Any] = {**LINK, **EXCHANGE, "workload.context": 2048, "workload.batch": 8}
 SHAPE = {"width": 2048, "depth": 24, "heads": 32, "kv_heads": 32, "hidden": 8192, "mlp": "gelu", "tied": True}
 CHINCHILLA = {"workload.vocabulary": 32768, **{f"workload.{key}": x for key, x in SHAPE.items()}}
 STREAMING = {"schedule": {"name": "streaming_diloco", "every": 100, "fragments": 8}, "wire.outer": "fp4_e3m0"}

@@ -9,7 +9,6 @@ import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, WireSettings
 from simdist.network import Sites
 from simdist.optimizers import OrthDion
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -19,8 +18,8 @@ def scenario() -> Scenario:
         steps=60,
         # A small decoder trained on the source of the Python standard library
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=8),
-        # HSDP: each site holds one replica, sharded over its two workers. Two sites can average in one hop
-        mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
+        # HSDP: each site holds one replica, sharded over its two workers
+        mesh=MeshSettings(replicas=2, shards=2),
         # Orth-Dion trains the hidden matrices. AdamW trains all other parameters
         optimizer=OrthDion(lr=0.02, rank=8),
         # Send parameters, gradients and low-rank factors in bfloat16
@@ -28,8 +27,6 @@ def scenario() -> Scenario:
         # The link between the sites; those within a site are fast
         network=Sites(site_size=2, bandwidth="100Mbit/s", latency="200us"),
         compute=ComputeSettings(device="cpu-core"),
-        # Gradients and factors travel during the backward pass
-        overlap=Dataflow(buckets="auto"),
     )
 
 

@@ -14,7 +14,6 @@ from simdist import MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, OrthDion
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Dion's tuned values for this model at rank 16 (analysis/findings/small/tuning.csv)
@@ -38,7 +37,6 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=2, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         engine=simdist.EngineSettings(name="stacked", threads=1),
         diagnostics=simdist.DiagnosticsSettings(every=10),
     )

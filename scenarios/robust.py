@@ -13,7 +13,6 @@ from simdist.aggregation import SignFlip
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import Digits
 
 
@@ -28,7 +27,6 @@ def scenario() -> Scenario:
         attack=SignFlip(workers=1, scale=10),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
         engine=EngineSettings(name="stacked"),
     )
 

@@ -20,7 +20,6 @@ from torch.utils.data import TensorDataset
 import simdist
 from simdist import MeshSettings, Scenario, Sweep
 from simdist.optimizers import SGD
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
 
 EXAMPLES, TEMPERATURE, START, LAG, DECAY = 1797, 5.0, 5, 2, 0.99
@@ -91,8 +90,7 @@ def scenario() -> Scenario:
         name="saf-mesa",
         steps=300,
         workload=ModuleWorkload(model=SAF, loss=None, dataset=make_dataset, batch=64, partition="iid"),
-        mesh=MeshSettings(replicas=2, one_hop=True),
-        overlap=Dataflow(buckets="auto"),
+        mesh=MeshSettings(replicas=2),
         optimizer=SGD(lr=0.1, momentum=0.9),
     )
 

@@ -53,7 +53,7 @@ def scenario() -> Scenario:
         # A tenth of the demo's latency, because the model has about a tenth of its parameters.
         network=Sites(site_size=2, bandwidth="1Gbit/s", latency="20us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto", in_turn=False),  # taking turns would delay only Orth-Dion's two exchanges
+        overlap=Dataflow(in_turn=False),  # taking turns would delay only Orth-Dion's two exchanges
         evaluation=simdist.EvaluationSettings(every=5),
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )

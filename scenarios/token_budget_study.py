@@ -15,7 +15,6 @@ from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireS
 from simdist.network import Star
 from simdist.optimizers import AdamW, GroupedAdamW, Muon, OrthDion
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Steps between synchronizations.
@@ -27,7 +26,7 @@ MUON = Muon(lr=0.04, mu=0.9, scale="spectral", **SHARED)
 ORTH_DION = OrthDion(lr=0.04, form="momentum", beta=0.25, rank_fraction=0.25, left_side="columns", **SHARED)
 METHODS: dict[str, dict[str, Any]] = {
     "AdamW": {},
-    "Muon": {"optimizer": MUON},
+    "Muon": {"optimizer": MUON, "optimizer.form": "owner"},  # as in the findings; the default sends less
     "Orth-Dion": {"optimizer": ORTH_DION},
     "DiLoCo": {"schedule": {"name": "diloco", "every": EVERY}},
     "Streaming DiLoCo": {
@@ -69,7 +68,6 @@ def scenario() -> Scenario:
         wire=WireSettings(grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
-        overlap=Dataflow(buckets="auto"),
         evaluation=simdist.EvaluationSettings(every=0),  # budgets compare final losses, on many validation batches
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )

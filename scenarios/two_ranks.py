@@ -7,7 +7,6 @@ simdist measure scenarios/two_ranks.py --set mesh.replicas=1 --set mesh.shards=2
 import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.optimizers import AdamW, OrthDion
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -20,7 +19,6 @@ def scenario() -> Scenario:
         mesh=MeshSettings(replicas=2),
         optimizer=AdamW(lr=0.002),
         compute=ComputeSettings(device="cpu-core"),
-        overlap=Dataflow(buckets="auto"),
     )
 
 

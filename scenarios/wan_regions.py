@@ -14,7 +14,6 @@ from simdist import ComputeSettings, EngineSettings, MeshSettings, Scenario, Swe
 from simdist.network import Wan
 from simdist.optimizers import AdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 WIDTH = 64
@@ -51,7 +50,6 @@ def scenario() -> Scenario:
             # a ring would cross an ocean four times per all-reduce
             collectives="auto",
         ),
-        overlap=Dataflow(buckets="auto"),
         # Two seconds of compute per step. A 100x larger model on 100x faster devices and links has the same
         # balance. Latencies do not scale, so they keep realistic values.
         compute=ComputeSettings(device="custom", peak_flops=150e6, mfu=1.0),

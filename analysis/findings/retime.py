@@ -33,8 +33,7 @@ _RATES = list_rates(1e6, 1e10)
 
 def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
     """Return the scenario of each of a study's methods, with the schedule under which all are timed."""
-    overlap = {"policy": "dataflow", "buckets": "auto"}
-    base = override(study.base, {"overlap": overlap, "mesh.one_hop": study.base.mesh.replicas == 2})
+    base = override(study.base, {"overlap": {"policy": "dataflow"}, "mesh.one_hop": study.base.mesh.replicas == 2})
     return {label: override(base, changes) for label, changes in study.methods.items()}
 
 

@@ -16,7 +16,6 @@ from simdist.planner.measured_speed import calibrate_plan
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.notes import list_baseline_notes, list_plan_notes
-from simdist.planner.setup_text import describe_exchange
 from simdist.reports.compare.comparison import compare
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
 from simdist.runs.site_specs import Cluster, parse_cluster
@@ -137,9 +136,6 @@ def plan(
     estimate = core.plan(scenario)
     (notes,) = list_plan_notes([estimate], given)
     _print_unused(notes)
-    has_default_hop = is_bare_model(model) and scenario.mesh.one_hop and not {"mesh", "mesh.one_hop"} & given
-    if has_default_hop or estimate.bucket_summary:
-        notes.append(f"the replicas are planned with {describe_exchange(scenario)}")
     if buckets := describe_buckets(estimate.bucket_summary):
         notes.append(f"overlap.buckets=auto took {buckets}")
     return replace_lazily(estimate, notes=tuple(notes))

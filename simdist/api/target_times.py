@@ -100,6 +100,6 @@ def _check_comparison(comparison: Comparison) -> Comparison:
     """Raise InputError if there is no target, and warn of what a report's headline would say about the conditions."""
     if not comparison.target.exists:
         raise InputError(f"got no target ({comparison.target.rule}); expected runs with losses, and target=LOSS")
-    for sentence in filter(None, [*comparison.condition_notes, comparison.bucket_caveat]):
+    for sentence in comparison.condition_notes:
         warn_caller(sentence, UserWarning)
     return comparison

@@ -23,7 +23,7 @@ _EXAMPLE_FOLDERS = (Path(__file__).parents[1] / "examples", Path(__file__).paren
 MESHES = {
     "ddp": (4, 1, "DDP: every worker holds the whole model, and gradients are averaged across workers"),
     "fsdp": (1, 4, "FSDP: parameters are sharded across the workers and all-gathered one unit at a time"),
-    "hsdp": (2, 4, "HSDP: two replicas, each sharded across four workers that are connected by fast links"),
+    "hsdp": (2, 4, "HSDP: each of two sites holds one replica, sharded across its four workers"),
     "model": (4, 1, "DDP; use replicas=1, shards=4 for FSDP, or replicas=2, shards=4 for HSDP"),
 }
 
@@ -65,6 +65,15 @@ NETWORKS = {
     "hsdp": ("Sites", 'Sites(site_size=4, bandwidth="100Mbit/s", latency="200us")'),
     "": ("Star", 'Star(bandwidth="100Mbit/s", latency="50us")'),
 }
+#: The imported optimizers, the scenario's own, and the methods of the study. Orth-Dion saves bytes between sites.
+OPTIMIZERS = {
+    "hsdp": (
+        "AdamW, OrthDion",
+        "OrthDion(lr=0.02, rank=8)",
+        '{"AdamW": {"optimizer": AdamW(lr=0.003)}, "Orth-Dion": {}}',
+    ),
+    "": ("AdamW", "AdamW(lr=0.003)", '{"fp32": {}, "int8": {"wire.grads": "int8"}}'),
+}
 
 SCENARIO_TEMPLATE = Template('''"""A scenario: the model, the workers and the network between them.
 
@@ -85,11 +94,9 @@ from simdist import (
     Scenario,
     StudySettings,
     TuningSettings,
-    WireSettings,
 )
 from simdist.network import $topology
-from simdist.optimizers import AdamW
-from simdist.timing.overlap import Dataflow
+from simdist.optimizers import $optimizer_import
 $workload_import
 
 $above
@@ -100,17 +107,13 @@ def scenario() -> Scenario:
         seed=0,
         $workload
         # $meaning
-        mesh=MeshSettings(replicas=$replicas, shards=$shards$one_hop),
+        mesh=MeshSettings(replicas=$replicas, shards=$shards),
         # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02)
-        optimizer=AdamW(lr=0.003),
-        # encoding of communicated tensors: `simdist list codecs`
-        wire=WireSettings(params="bf16", grads="fp32"),
+        optimizer=$optimizer,
         # bandwidth is per link and direction; `simdist list topologies`
         network=$network,
         # each worker's simulated device: `simdist list devices`
         compute=ComputeSettings(device="cpu-core"),
-        # communication overlaps the passes, and no message between replicas waits unless it must
-        overlap=Dataflow(buckets="auto"),
         # this machine batches the workers' tensors; name="ray", block="stacked" spreads one run over several cores
         engine=EngineSettings(name="stacked", threads=1),
     )
@@ -122,9 +125,9 @@ def study() -> StudySettings:
         name="mine-study",
         base=scenario(),
         # a Codec subclass defined in this file works too: {"wire.grads": Mine()}
-        methods={"fp32": {}, "int8": {"wire.grads": "int8"}},
+        methods=$methods,
         # each method's learning rate is tuned on separate seeds
-        tuning=TuningSettings(over={"optimizer.lr": [0.001, 0.003, 0.01]}, seeds=(100, 101)),
+        tuning=TuningSettings(over={"optimizer.lr": [0.003, 0.01, 0.03]}, seeds=(100, 101)),
         seeds=(0, 1, 2),
         networks={"network.bandwidth": ["10Mbit/s", "100Mbit/s", "1Gbit/s"]},
     )
@@ -148,7 +151,6 @@ from simdist import ComputeSettings, MeshSettings, Scenario, StudySettings, Tuni
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.testing import check_method
-from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 """
 
@@ -175,6 +177,7 @@ def init_command(kind: str) -> None:
     replicas, shards, mesh_comment = MESHES[kind]
     imported, definitions, workload = CUSTOM_WORKLOAD if kind == "model" else BUILTIN_WORKLOAD
     topology, network = NETWORKS.get(kind, NETWORKS[""])
+    optimizer_import, optimizer, methods = OPTIMIZERS.get(kind, OPTIMIZERS[""])
     text = SCENARIO_TEMPLATE.substitute(
         torch=TORCH_IMPORTS if kind == "model" else "",
         topology=topology,
@@ -184,7 +187,9 @@ def init_command(kind: str) -> None:
         meaning=mesh_comment,
         replicas=replicas,
         shards=shards,
-        one_hop=", one_hop=True" if replicas == 2 else "",
+        optimizer_import=optimizer_import,
+        optimizer=optimizer,
+        methods=methods,
         network=network,
     )
     _write_new_file(FILE, text)

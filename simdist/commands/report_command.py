@@ -156,7 +156,7 @@ def _print_caveats(comparison: Comparison, with_conditions: bool, with_target: b
 
     def list_notes(own: Comparison) -> list[str]:
         omitted = [] if with_target else list_target_caveats(own.shown, own.target)
-        conditions = filter(None, [*own.condition_notes, own.bucket_caveat]) if with_conditions else ()
+        conditions = own.condition_notes if with_conditions else ()
         notes = [*conditions, *own.notices(), *own.cautions]
         return [note for note in notes if note not in omitted]
 
@@ -230,7 +230,7 @@ def _print_scaling_summary(comparison: Comparison) -> None:
     _print_experiment(sizes[max(sizes)])
     notes = [note for own in _list_sizes(comparison) for note in own.condition_notes]
     for race in comparison.rungs.values() or [comparison]:
-        notes += filter(None, [race.alignment, race.bucket_caveat])
+        notes += filter(None, [race.alignment])
     print_notes(notes)
 
 

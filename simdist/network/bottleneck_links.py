@@ -14,50 +14,6 @@ from simdist.network.topology import Topology
 
 Mask: TypeAlias = "npt.NDArray[np.bool_]"
 
-#: Close to 1, so that a setting that caps rates (topology ``file``) selects only the links that are at the cap.
-_PROBE_FACTOR = 0.9999
-
-
-def find_links(
-    topology: Topology, network: Network, key: str = "bandwidth", only: float | None = None
-) -> frozenset[int]:
-    """Return the indices of the links whose bandwidth is set by the topology setting ``key``.
-
-    They are found by rebuilding the network with that setting slightly lowered. This works for any user-defined
-    topology, and it excludes links that merely have the same rate.
-
-    Args:
-        topology: the settings that ``network`` was built from.
-        key: a field of the topology that holds a rate or a matrix of rates, or ``speed`` for all links.
-        only: selects one of the setting's rates, if they differ by direction or site.
-    """
-    lowered = scale_rates(topology, key, _PROBE_FACTOR, only)
-    try:
-        probe = topology.model_copy(update={**lowered, "trace": None, "jitter": None}).network(network.workers)
-    except Exception:  # a user-defined topology may accept only certain rates, which must not fail its run
-        return frozenset()
-    if probe.links != network.links:
-        return frozenset()
-    return frozenset(np.flatnonzero(probe.capacities < network.capacities).tolist())
-
-
-def scale_rates(topology: Topology, key: str, factor: float, only: float | None = None) -> dict[str, Any]:
-    """Return the field values that multiply the rates of the links of the setting ``key`` by ``factor``.
-
-    Args:
-        only: if given, other rates stay as they are.
-    """
-    if key == "speed":
-        return {key: (topology.speed or 1.0) * factor}
-
-    def scale(rate: Any) -> Any:
-        if isinstance(rate, tuple):
-            return tuple(map(scale, rate))
-        return rate if rate is None or only not in (None, rate) else rate * factor
-
-    keys = (key, *topology.bandwidth_overrides) if key == "bandwidth" else (key,)
-    return {name: scale(getattr(topology, name, None)) for name in keys}
-
 
 def list_main_rates(topology: Topology, workers: int, setting: str = "bandwidth") -> dict[float, list[str]]:
     """Return the rates of a setting and of its overrides other than matrices, ascending, with their keys."""

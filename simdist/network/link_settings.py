@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Literal
 
 from pydantic import model_validator
@@ -131,15 +131,15 @@ class LinkSettings(Settings):
         in_flight = (self.window or self.wan_window or _DEFAULT_WINDOW) * (self.parallel_connections or 1.0)
         return WindowLimit.from_round_trip(in_flight, round_trip)
 
-    def variation(self, names: Sequence[str], bandwidths: Floats) -> Variation | None:
+    def variation(self, names: Sequence[str], bandwidths: Floats, slow: Collection[int] = ()) -> Variation | None:
         """Return the links' bandwidth multipliers over time from the trace, jitter and outages; None if none is set.
 
-        ``names`` and ``bandwidths`` give each link's name and nominal bit/s. Raises InputError if the trace file is
-        invalid or a referenced link does not exist.
+        ``names`` and ``bandwidths`` give each link's name and nominal bit/s, and ``slow`` the indices of those that
+        follow a trace by default. Raises InputError if the trace file is invalid or a referenced link does not exist.
         """
         parts: list[Variation] = []
         if self.trace is not None:
-            parts.append(build_trace_variation(self.trace, names, bandwidths))
+            parts.append(build_trace_variation(self.trace, names, bandwidths, slow))
         if self.jitter is not None:
             parts.append(self.jitter.build_variation(len(names)))
         if self.outages:

@@ -22,6 +22,7 @@ from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS, LinkSettings
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
+from simdist.network.traces.replay import find_replaced_links
 from simdist.settings import is_built_in
 
 _LOOPBACK = Route((), 0.0)
@@ -129,6 +130,7 @@ class Network:
         latencies: one-way seconds of each link, and of the other direction if it is half-duplex; shape [links, 2].
             Intra-host links have zeros.
         variation: the factors by which the capacities change over time, or None.
+        traced_links: indices of the links whose rates a trace replaces.
         sharing: the max-min fair allocator for these capacities.
         hosts: host of each worker.
         islands: island index of each worker; an island is a set of nearby workers.
@@ -150,6 +152,7 @@ class Network:
         ecmp_seed: seed of the hash that assigns host pairs to paths.
         islands: island index of each worker (default: a single island).
         servers: (server name, NIC index) of each worker (default: its host and NIC 0).
+        slow: indices of the links that follow a trace which names none.
 
     Raises:
         InputError: if a worker's host is not in the graph, the hosts are not connected, or a link is invalid.
@@ -165,6 +168,7 @@ class Network:
         ecmp_seed: int = 0,
         islands: Sequence[int] | None = None,
         servers: Sequence[tuple[str, int]] | None = None,
+        slow: frozenset[int] = frozenset(),
     ) -> None:
         settings = LinkSettings() if links is None else links
         self.hosts = tuple(hosts)
@@ -179,7 +183,8 @@ class Network:
         self.links = (*names, *self._inside.links)
         self.link_of = link_of
         nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
-        self._set_rates(nominal * (settings.speed or 1.0), settings.variation(names, bandwidths))
+        self._set_rates(nominal * (settings.speed or 1.0), settings.variation(names, bandwidths, slow))
+        self.traced_links = find_replaced_links(settings.trace, names, slow)
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
         self.latencies = np.zeros((len(self.links), 2))

@@ -5,9 +5,10 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import networkx as nx
+import numpy as np
 from pydantic import AfterValidator, model_validator
 
 from simdist.errors import InputError, warn_caller
@@ -24,6 +25,8 @@ _recent_networks = deque[tuple[object, Network]](maxlen=64)
 #: Larger networks keep so many routes alive that only the latest few are kept.
 _MAX_SMALL_WORKERS = 256
 _recent_large_networks = deque[tuple[object, Network]](maxlen=4)
+#: Close to 1, so that a setting that caps rates (topology ``file``) selects only the links that are at the cap.
+_PROBE_FACTOR = 0.9999
 
 
 class Topology(PlacementSettings, LinkSettings, ABC):
@@ -158,7 +161,12 @@ class Topology(PlacementSettings, LinkSettings, ABC):
             ecmp_seed=self.ecmp_seed,
             islands=[cluster_of[host] for host in placed],
             servers=[servers[host] for host in host_indices],
+            slow=self._find_slow_links(workers) if self.trace and self.trace.link is None else frozenset(),
         )
+
+    def _find_slow_links(self, workers: int) -> frozenset[int]:
+        untraced = self.model_copy(update={"trace": None})
+        return find_links(untraced, untraced.network(workers))
 
     def join_host(self, graph: nx.DiGraph[str], host: str, switch: str, widening: float = 1.0) -> None:
         """Connect a host to a switch with an uplink (``upload``) and a downlink (``bandwidth``).
@@ -171,6 +179,47 @@ class Topology(PlacementSettings, LinkSettings, ABC):
 
 
 topologies: Registry[type[Topology]] = Registry("topology")
+
+
+def find_links(
+    topology: Topology, network: Network, key: str = "bandwidth", only: float | None = None
+) -> frozenset[int]:
+    """Return the indices of the links whose bandwidth is set by the topology setting ``key``.
+
+    They are found by rebuilding the network with that setting slightly lowered. This works for any user-defined
+    topology, and it excludes links that merely have the same rate.
+
+    Args:
+        topology: the settings that ``network`` was built from.
+        key: a field of the topology that holds a rate or a matrix of rates, or ``speed`` for all links.
+        only: selects one of the setting's rates, if they differ by direction or site.
+    """
+    lowered = scale_rates(topology, key, _PROBE_FACTOR, only)
+    try:
+        probe = topology.model_copy(update={**lowered, "trace": None, "jitter": None}).network(network.workers)
+    except Exception:  # a user-defined topology may accept only certain rates, which must not fail its run
+        return frozenset()
+    if probe.links != network.links:
+        return frozenset()
+    return frozenset(np.flatnonzero(probe.capacities < network.capacities).tolist())
+
+
+def scale_rates(topology: Topology, key: str, factor: float, only: float | None = None) -> dict[str, Any]:
+    """Return the field values that multiply the rates of the links of the setting ``key`` by ``factor``.
+
+    Args:
+        only: if given, other rates stay as they are.
+    """
+    if key == "speed":
+        return {key: (topology.speed or 1.0) * factor}
+
+    def scale(rate: Any) -> Any:
+        if isinstance(rate, tuple):
+            return tuple(map(scale, rate))
+        return rate if rate is None or only not in (None, rate) else rate * factor
+
+    keys = (key, *topology.bandwidth_overrides) if key == "bandwidth" else (key,)
+    return {name: scale(getattr(topology, name, None)) for name in keys}
 
 
 def add_link(graph: nx.DiGraph[str], one: str, other: str, bandwidth: float, latency: float) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -14,7 +13,7 @@ from simdist.optim.collectives import skip_compute
 from simdist.optim.param_stack import ParamStack, UpdateSettings
 from simdist.optimizers.base import PendingStep
 from simdist.optimizers.cost_accounting import apply_update
-from simdist.optimizers.param_groups import restore_unused_params
+from simdist.optimizers.param_groups import replace_rule, restore_unused_params
 from simdist.program.state_serialization import iter_tensors
 
 
@@ -41,8 +40,7 @@ class StackUpdate:
         self._used = {name: param in used for name, param in stack.params.items()}
         self._dtype = next(iter(stack.params.values())).dtype
         self.is_in_place = all(self._used.values()) and settings.rule.steps_in_place(stack.state, self._dtype)
-        a = stack.assignment
-        self._assignment = replace(a, rule=settings.rule, stack=replace(a.stack, decay=settings.decay))
+        self._assignment = replace_rule(stack.assignment, settings.rule, settings.decay)
         self._state = stack.state if is_early else None
         self._versions = [tensor._version for tensor in iter_tensors(self._state)]
         self._pending: PendingStep | None = None

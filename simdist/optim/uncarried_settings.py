@@ -18,6 +18,7 @@ from simdist.optim.reduction_takeover import list_fsdp_groups
 from simdist.scenario import Scenario
 from simdist.settings import Settings, is_built_in
 from simdist.storage.config_diff import flatten_config, is_within
+from simdist.timing.overlap import Dataflow, NoOverlap
 from simdist.workloads.workload import Workload
 
 _BY_SCRIPT = "the script must do this itself"
@@ -138,7 +139,7 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
         )
     overlap = scenario.overlap
     sends_in_step = scenario.mesh.replicas > 1 and not optimizer._is_local and optimizer._cache.buckets is None
-    if sends_in_step and overlap != Scenario.model_fields["overlap"].get_default(call_default_factory=True):
+    if sends_in_step and overlap not in (Dataflow(), NoOverlap()):
         cause = "with clipping" if overlap.overlaps_updates else "unless it is dataflow"
         found.append(("overlap.policy", overlap.policy, f"{cause}, replicas send all their messages in step()"))
     if (optimizer._cache.buckets or 1) > 1:

@@ -123,10 +123,10 @@ class Rule(Settings, ABC):
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        """Return default hyperparameters for a dry run (``simdist plan``), except those the user set (``given``).
+        """Return values for the required settings that are not ``given``, if a plan selects this optimizer by name.
 
         The learning rate is a placeholder, since it affects neither communication volume nor step time. Subclasses add
-        typical values for settings that affect these costs. The dry run reports those values.
+        typical values for their own required settings, such as a rank. The plan reports those values.
         """
         lr = cls.model_fields["lr"]
         return {"lr": 1e-3} if lr.is_required() and "lr" not in given else {}
@@ -225,6 +225,10 @@ class Rule(Settings, ABC):
         simdist first picks an optimizer by the parameter's kind (e.g. embedding), then calls that optimizer's
         ``select_for_shape``.
         """
+        return self
+
+    def _select_for_mesh(self, mesh: MeshShape) -> Rule:
+        """Return this optimizer with the settings resolved that follow from the mesh of a stack of parameters."""
         return self
 
     def decayed(self, stack: Stack, x: Tensor, lr: float) -> Tensor:

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -35,6 +34,7 @@ from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Stack
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
@@ -47,7 +47,7 @@ def _find_largest_rows(x: Tensor, k: int) -> Tensor:
     return norms.sort(dim=-1, descending=True, stable=True).indices[..., :k].sort(dim=-1).values.unsqueeze(-1)
 
 
-class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
+class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
     """Base class for Dion2 and Dion3.
 
     Attributes:
@@ -55,29 +55,26 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
         scope: select the largest rows or columns within each shard (``local``) or across the full matrix (``global``).
         coefficients: set of Newton-Schulz coefficients, named after its source.
         ns_steps: number of Newton-Schulz iterations.
-        ns_dtype: dtype of the Newton-Schulz iteration; the reference implementation uses ``bfloat16``.
+        ns_dtype: dtype of the Newton-Schulz iteration: ``bfloat16`` as in the reference implementation, or the ``same``
+            as the run's. ``auto`` computes in the run's dtype, and is timed in bfloat16 on a GPU.
         symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, as for ``muon``. Affects
             time only.
-        form: strategy for distributing the orthogonalization over workers (see
-            :mod:`simdist.optimizers.matrix_gather`).
+        form: which workers run a matrix's orthogonalization: one ``owner``, or all after a ``gather`` (see
+            :mod:`simdist.optimizers.matrix_gather`). ``auto`` is ``owner`` with shards, and otherwise ``gather``.
     """
 
     fraction: PositiveFraction = 0.25
     scope: Literal["local", "global"] = "local"
     coefficients: CoefficientSet = "polar_express"
     ns_steps: IterationCount = 5
-    ns_dtype: Literal["same", "bfloat16"] = "same"
+    ns_dtype: Literal["auto", "same", "bfloat16"] = "auto"
     symmetric_kernels: bool = False
     scale: Scale = "spectral"
-    form: Form = "owner"
+    form: Form = "auto"
 
     # FLOPs: accumulation, L1 norms, decay of the selected slices, and the parameter update.
     operations: ClassVar[float] = 6.0
-
-    @classmethod
-    def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        # Estimate time in the dtype that the reference implementation uses.
-        return super().to_plan(given) | ({} if "ns_dtype" in given else {"ns_dtype": "bfloat16"})
+    _kernel_choice = NS_DTYPE
 
     @property
     @abstractmethod
@@ -158,5 +155,6 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
         count, k, n = chosen.shape[-3:]
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else chosen.dtype
         cost = costs.newton_schulz_cost(k, n, self.ns_steps, count, self.symmetric_kernels)
-        await record_compute(worker, "newton_schulz", dtype, cost)
+        timed = torch.bfloat16 if self._timed_kernel == "bfloat16" else chosen.dtype
+        await record_compute(worker, "newton_schulz", timed, cost)
         return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), chosen)

@@ -12,25 +12,26 @@ forms are:
 - ``gather``: every worker all-gathers the rows over its shard group, ``(F-1)/F * m n`` per matrix, and computes
   redundantly. Nothing is sent back. Without sharding there is no communication at all.
 - ``replicated``: another name for ``gather`` without sharding. Every DDP worker computes redundantly.
+- ``auto``: ``owner`` with sharding, and otherwise ``gather``. Either way, it sends nothing between replicas.
 
 Under HSDP the collectives run within each shard group, and the replicas repeat the work.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, cast
 
 from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.linalg.zero_padding import pad_batch
-from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import Wire
 
-Form = Literal["owner", "gather", "replicated"]
+Form = Literal["auto", "owner", "gather", "replicated"]
 
 
 class FullMatrixMixin:
@@ -38,6 +39,15 @@ class FullMatrixMixin:
 
     if TYPE_CHECKING:  # each optimizer declares the field
         form: Form
+
+    def _needs_owners(self, mesh: MeshShape) -> bool:
+        return mesh.shards > 1
+
+    def _select_for_mesh(self, mesh: MeshShape) -> Rule:
+        rule = cast("Rule", self)
+        if self.form != "auto":
+            return rule
+        return rule.model_copy(update={"form": "owner" if self._needs_owners(mesh) else "gather"})
 
     def multiple(self, mesh: MeshShape) -> int:
         """Return the multiple to pad the number of matrices to, so that every worker processes equally many."""

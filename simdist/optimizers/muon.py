@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 from abc import ABC
-from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
@@ -22,6 +21,7 @@ from simdist.linalg.truncated_svd import polar
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
@@ -36,7 +36,7 @@ class MuonState(NamedTuple):
     momentum: Tensor
 
 
-class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
+class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
     """Base class for Muon variants: momentum and its distributed orthogonalization.
 
     Attributes:
@@ -47,11 +47,12 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
         kernel: ``newton_schulz``, or ``svd`` for the exact polar factor that Newton-Schulz approximates.
         coefficients: set of Newton-Schulz coefficients, named after its source.
         ns_steps: number of Newton-Schulz iterations.
-        ns_dtype: dtype of the Newton-Schulz iteration; the reference implementations use ``bfloat16``.
+        ns_dtype: dtype of the Newton-Schulz iteration: ``bfloat16`` as in the reference implementations, or the
+            ``same`` as the run's. ``auto`` computes in the run's dtype, and is timed in bfloat16 on a GPU.
         symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, which covers two of the
             three matmuls per iteration (``use_triton`` in microsoft/dion, modded-nanogpt). Affects time only.
-        form: strategy for distributing the orthogonalization over workers (see
-            :mod:`simdist.optimizers.matrix_gather`).
+        form: which workers run a matrix's orthogonalization: one ``owner``, or all after a ``gather`` (see
+            :mod:`simdist.optimizers.matrix_gather`). ``auto`` is ``owner`` with shards, and otherwise ``gather``.
     """
 
     mu: Decay = 0.95
@@ -60,27 +61,25 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
     kernel: Literal["newton_schulz", "svd"] = "newton_schulz"
     coefficients: CoefficientSet = "jordan"
     ns_steps: IterationCount = 5
-    ns_dtype: Literal["same", "bfloat16"] = "same"
+    ns_dtype: Literal["auto", "same", "bfloat16"] = "auto"
     symmetric_kernels: bool = False
     scale: Scale = "spectral_clipped"
-    form: Form = "owner"
+    form: Form = "auto"
 
     # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
     operations: ClassVar[float] = 7.0
+    _kernel_choice = NS_DTYPE
 
-    @classmethod
-    def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
-        # Estimate time in the dtype that the reference implementations use.
-        kernel = given.get("kernel") if isinstance(given, Mapping) else None
-        iterates = ("kernel" not in given or kernel == "newton_schulz") and "ns_dtype" not in given
-        return super().to_plan(given) | ({"ns_dtype": "bfloat16"} if iterates else {})
+    @property
+    def _has_auto_kernel(self) -> bool:
+        return self.kernel == "newton_schulz" and self.ns_dtype == "auto"
 
     @model_validator(mode="after")
     def _svd_has_no_iteration(self) -> MuonBase:
         if self.kernel == "svd":
             for key in ("coefficients", "ns_steps", "ns_dtype", "symmetric_kernels"):
                 got, default = getattr(self, key), type(self).model_fields[key].default
-                if got != default:
+                if got not in (default, "same"):
                     raise ValueError(
                         f"got {key}={got} with kernel=svd, which does not iterate; expected no {key}: remove it, or "
                         "set kernel=newton_schulz"
@@ -112,7 +111,8 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
             return skip_placeholder(polar, x)
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else x.dtype
         cost = costs.newton_schulz_cost(m, n, self.ns_steps, count, self.symmetric_kernels)
-        await record_compute(worker, "newton_schulz", dtype, cost)
+        timed = torch.bfloat16 if self._timed_kernel == "bfloat16" else x.dtype
+        await record_compute(worker, "newton_schulz", timed, cost)
         return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), x)
 
 
@@ -124,14 +124,14 @@ class Muon(MuonBase):
     KellerJordan/Muon.
 
     With ``returns="params"`` the parameters are sent, and rounded, with the ``wire.params`` codec. That needs full
-    parameters on every worker, so it requires ``form="owner"`` on an unsharded mesh.
+    parameters on every worker, so it requires an unsharded mesh, and selects ``form="owner"``.
 
     Paper: Jordan et al. 2024.
 
     Bytes: Over F shards, ``2 (F-1)/F^2 m n`` elements with ``form: owner`` and ``(F-1)/F m n`` with ``gather``. Without
-    shards, R owners all-gather their results, ``(R-1)/R m n`` elements, and the other forms send nothing.
+    shards, it sends nothing by default. With ``owner``, R replicas all-gather their results, ``(R-1)/R m n`` elements.
 
-    Deviations: Newton-Schulz runs in the run's dtype; the public implementations use ``ns_dtype: bfloat16``.
+    Deviations: Newton-Schulz computes in the run's dtype; the public implementations use ``ns_dtype: bfloat16``.
 
     Checked against: ``torch.optim.Muon`` of torch 2.13 and 2.16 (``tests/optimizers/test_muon.py``) and
     pytorch_optimizer (``tests/optimizers/test_third_party_optimizers.py``).
@@ -146,9 +146,12 @@ class Muon(MuonBase):
 
     @model_validator(mode="after")
     def _params_come_from_owners(self) -> Muon:
-        if self.returns == "params" and self.form != "owner":
+        if self.returns == "params" and self.form not in ("auto", "owner"):
             raise ValueError(f"got returns=params with form={self.form}; expected form=owner or returns=updates")
         return self
+
+    def _needs_owners(self, mesh: MeshShape) -> bool:
+        return self.returns == "params" or super()._needs_owners(mesh)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         super().check(shape, name, mesh)

@@ -95,7 +95,8 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
         rank_schedule: schedule for the rank k, as a fraction of the matrix's shorter side.
         krylov: settings for randomized block Krylov; None uses the exact SVD.
         scale: shape-dependent factor on the learning rate, as for ``muon``; ``rank_comp`` uses the current k.
-        form: strategy for distributing the SVD over workers (see :mod:`simdist.optimizers.matrix_gather`).
+        form: which workers run a matrix's SVD: one ``owner``, or all after a ``gather`` (see
+            :mod:`simdist.optimizers.matrix_gather`). ``auto`` is ``owner`` with shards, and otherwise ``gather``.
     """
 
     name: str = "numuon"
@@ -104,7 +105,7 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
     rank_schedule: RankSchedule = RankSchedule(start=0.25)
     krylov: KrylovSettings | None = None
     scale: Scale = "spectral"
-    form: Form = "owner"
+    form: Form = "auto"
 
     # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
     operations: ClassVar[float] = 7.0

@@ -222,6 +222,11 @@ def stacks(
     return tuple(assignments)
 
 
+def replace_rule(a: Assignment, rule: Rule, decay: float) -> Assignment:
+    """Return the parameter group ``a`` with other hyperparameters of its optimizer, and another weight decay."""
+    return replace(a, rule=rule._select_for_mesh(a.stack.mesh), stack=replace(a.stack, decay=decay))
+
+
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
     """Return whether each data-parallel replica computes a parameter's whole optimizer update redundantly.
 
@@ -270,16 +275,18 @@ def _assignment(
     """
     shape = move_to_front(shape, dim)
     rows = -(-shape[0] // mesh.shards)
+    is_whole = not dim and rule.by_matrix and len(shape) > 2
+    unsharded = MeshShape(mesh.replicas, 1)
+    rule = rule._select_for_mesh(unsharded if is_whole else mesh)
     if dim and rule.by_matrix:
         matrices = [f"{name}[{i}]" for name in names for i in range(prod(shape[1:-1]))]
         count = round_up(len(matrices), rule.multiple(mesh))
         stack = Stack.of(matrices, (shape[0], shape[-1]), rows, count, mesh, decay)
         return Assignment(names, shape, replace(stack, title="+".join(names), skips=skips), rule, by_rows=True)
-    if not (rule.by_matrix and len(shape) > 2):
+    if not is_whole:
         count = round_up(len(names), rule.multiple(mesh))
         stack = replace(Stack.of(names, shape, rows, count, mesh, decay), skips=skips)
         return Assignment(names, shape, stack, rule)
-    unsharded = MeshShape(mesh.replicas, 1)
     # Number of matrices per index of the first dimension.
     inner = prod(shape[1:-2])
     entries = [(name, i) for name in names for i in range(rows * inner)]
@@ -322,6 +329,7 @@ def _needs_padding(rule: Rule) -> bool:
     base = next(filter(is_built_in, type(rule).__mro__))
     # This hook receives only the matrices that are sent.
     methods = {name for name, _ in inspect.getmembers(base, inspect.isfunction)} - {"exchange_factor", "__hash__"}
+    methods.discard("model_post_init")  # pydantic gives every subclass its own
     overrides = any(getattr(type(rule), name) is not getattr(base, name) for name in methods)
     return overrides or not rule.supports_unequal_owners
 

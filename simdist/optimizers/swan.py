@@ -46,7 +46,8 @@ class SWAN(FullMatrixMixin, SpectralOptimizer):
         center: subtract each row's mean before dividing by its root mean square. Rows of one element are not centered.
         eps: term added to a row's root mean square.
         ns_steps: number of Newton-Schulz iterations. Each multiplies small singular values by 1.5.
-        form: strategy for distributing the whitening over workers (see :mod:`simdist.optimizers.matrix_gather`).
+        form: which workers run a matrix's whitening: one ``owner``, or all after a ``gather`` (see
+            :mod:`simdist.optimizers.matrix_gather`). ``auto`` is ``owner`` with shards, and otherwise ``gather``.
     """
 
     name: str = "swan"
@@ -54,7 +55,7 @@ class SWAN(FullMatrixMixin, SpectralOptimizer):
     center: bool = True
     eps: PositiveFloat = 1e-8
     ns_steps: IterationCount = 10
-    form: Form = "owner"
+    form: Form = "auto"
 
     # FLOPs: 2 for centering, 3 for the normalization, 2 for the parameter update.
     operations: ClassVar[float] = 7.0

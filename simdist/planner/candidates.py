@@ -29,7 +29,6 @@ class Candidate:
         across_replicas: whether the method applies only to a mesh with several replicas.
         study: the learning rates and momenta for the small model of a convergence study; None to leave the method out.
         exact: whether the method makes the baseline's updates if it has the same global batch.
-        unsharded: further overrides that apply if the replicas have no shards, and if they make the step faster.
         is_large_batch: whether its global batch is larger than the given one, so that it does not compete.
         other_ranks: further values of ``optimizer.rank_fraction``, each of which gets a row.
         is_other_rank: whether it is such a row.
@@ -43,7 +42,6 @@ class Candidate:
     across_replicas: bool = True
     study: Mapping[str, Any] | None = field(default_factory=dict)
     exact: bool = False
-    unsharded: Mapping[str, Any] = field(default_factory=dict)
     is_large_batch: bool = False
     other_ranks: tuple[float, ...] = ()
     is_other_rank: bool = False
@@ -53,8 +51,6 @@ _RANKS = tuple(2**power for power in range(8))
 _RANK_FRACTIONS = tuple(2.0**-power for power in range(8, 0, -1))
 _POWERSGD = {"compression.replicas": {"name": "powersgd", "rank": 32, "matrices": "whole"}}
 _MUON = {"optimizer": {"name": "muon", "lr": 0.02}}
-# By default, unsharded replicas divide Muon's orthogonalization and exchange the results, also over a slow link.
-_REPEATED = {"optimizer.form": "gather"}
 # The README of microsoft/dion reports that rank 1/4 nearly matches full rank at 3B parameters. It only expects lower
 # ranks to work, from 10B.
 _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4, "form": "momentum"}}
@@ -88,7 +84,6 @@ _ONE_BIT_MUON = Candidate(
     },
     "accumulate",
     study=_MUON_STUDY,
-    unsharded=_REPEATED,
 )
 # The winner of docs/findings/slow_links.md.
 _TUNED_MULOCO = {
@@ -102,7 +97,7 @@ _TUNED_MULOCO = {
 
 CANDIDATES = (
     Candidate("AdamW", {}, "accumulate", across_replicas=False, study={"optimizer.lr": STUDY_RATE}, exact=True),
-    Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY, unsharded=_REPEATED),
+    Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY),
     Candidate(
         "Orth-Dion",
         _ORTH_DION,
@@ -215,22 +210,12 @@ def describe_pipeline(scenario: Scenario) -> dict[str, Any]:
     return {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
 
 
-def build_own_candidate(scenario: Scenario, given: Collection[str]) -> Candidate:
-    """Return the scenario's own method, with the planning defaults and the forms that a built-in row gets.
-
-    Args:
-        given: the dotted keys that the user has set, which stay as they are.
-    """
-    optimizer = scenario.optimizer
-    chosen = {"lr", *optimizer.model_dump(exclude_defaults=True)}
-    chosen |= {key.removeprefix("optimizer.") for key in given if key.startswith("optimizer.")}
-    values = {key: getattr(optimizer, key, None) for key in chosen}
-    defaults = {f"optimizer.{key}": value for key, value in optimizer.to_plan(values).items() if key not in chosen}
+def build_own_candidate(scenario: Scenario) -> Candidate:
+    """Return the scenario's own method, with the study settings of the built-in row that has its optimizer."""
+    name = scenario.optimizer.name
     plain = (one for one in CANDIDATES if not one.across_replicas)
-    study = next(
-        (one.study for one in plain if {**BASELINE, **one.settings}["optimizer"]["name"] == optimizer.name), {}
-    )
-    return Candidate(OWN_METHOD, defaults, None, study=study, unsharded={} if "form" in chosen else _REPEATED)
+    study = next((one.study for one in plain if {**BASELINE, **one.settings}["optimizer"]["name"] == name), {})
+    return Candidate(OWN_METHOD, {}, None, study=study)
 
 
 def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:

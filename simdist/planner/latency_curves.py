@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from simdist.machine.parallel_calls import ForkedBatches
-from simdist.network.bottleneck_links import scale_rates
+from simdist.network.topology import scale_rates
 from simdist.planner.core import SimulatorCache
 from simdist.planner.ranking import RankedMethod
 from simdist.planner.retiming import change_network, find_slow_link, retime_step, scale_slow_links

@@ -12,10 +12,11 @@ from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import retime_step
 from simdist.runs.batch_split import reset_shares
-from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, check_scalable, describe_fast_cluster
+from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, check_scalable
 from simdist.runs.one_site import build_one_site_overrides
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import FAST_CLUSTER
 
 
 def calibrate_plan(scenario: Scenario, measured: MeasuredStep) -> Calibration:
@@ -47,9 +48,8 @@ def _build_measured_setup(scenario: Scenario, settings: Mapping[str, Any]) -> Sc
     if not isinstance(setup.network, RailOptimised):
         setup = override(setup, build_one_site_overrides(setup) or {})
         if any(key.startswith("mesh") or key == "compute.device" for key in settings):
-            cluster = describe_fast_cluster(setup, settings.get("compute.device"))
             device = {"compute.device": setup.compute.device, "compute.groups": [], "compute.speeds": {}}
-            setup = override(setup, {"network": cluster, **device})
+            setup = override(setup, {"network": FAST_CLUSTER, **device})
     return vary_scenario(setup, settings)
 
 

@@ -26,7 +26,6 @@ DEFAULT_SCENARIO: dict[str, Any] = {
     "wire": {"params": "bf16", "grads": "fp32", "factors": "bf16", "statistics": "fp32"},
     "network": FAST_CLUSTER,
     "compute": {"device": "h100"},
-    "overlap": {"policy": "fsdp"},
     "precision": {"output_dtype": "float32"},
 }
 #: Upper limit of a Hugging Face model's default context, in tokens. Configurations give the context after long-context

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.planner.model_argument import DEFAULT_SCENARIO, is_bare_model, resolve_sweep
-from simdist.planner.model_scenarios import POLICY_KEYS, build_plan_scenarios, select_schedule
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.runs.sites import SiteLayout
 from simdist.runs.sweep.global_batch import BATCH_KEY, hold_global_batch
 from simdist.scenario import Scenario, Sweep
@@ -54,13 +54,13 @@ def build_plan_points(
     )
     # All methods get the same defaults, even if only one of them sets a key.
     given = {*keys, *fixed, *varied}
-    add_defaults = (lambda scenario, _: _add_gpu_defaults(scenario, given)) if is_toy else None
-    points = build_plan_scenarios(replaced, fixed, varied, layout, add_defaults)
+    add_precision = (lambda scenario, _: _add_mixed_precision(scenario, given)) if is_toy else None
+    points = build_plan_scenarios(replaced, fixed, varied, layout, add_precision)
     lines = [f"{target.name} replaces the scenario's workload, with its own batch and context."]
     if dropped := sorted(filter(_describes_model, keys)):
         lines.append(f"The file's {', '.join(dropped)} is left out.")
     if is_toy:
-        lines.append("The device, precision and overlap of a preset's plan replace those of cpu-core.")
+        lines.append("The device and precision of a preset's plan replace those of cpu-core.")
     if not layout:
         lines.append("The mesh and network are the scenario's; --sites and --link replace them.")
     if "optimizer.rank" not in {*fixed, *varied} and any(getattr(x.optimizer, "rank", None) for x in points.values()):
@@ -84,13 +84,10 @@ def _drop_model_keys(settings: Mapping[str, T]) -> dict[str, T]:
     return {key: value for key, value in settings.items() if not _describes_model(key)}
 
 
-def _add_gpu_defaults(scenario: Scenario, given: set[str]) -> Scenario:
-    """Add mixed precision and overlap where the user has chosen neither. Replicas send the same bytes."""
+def _add_mixed_precision(scenario: Scenario, given: set[str]) -> Scenario:
+    """Add mixed precision unless the user has chosen a precision. Replicas send the same bytes."""
     schedule = scenario.schedule
     changes: dict[str, Any] = {}
-    if not POLICY_KEYS & given and scenario.overlap.policy == "none" and schedule.timeless:
-        changes["overlap"] = DEFAULT_SCENARIO["overlap"]
-        changes |= select_schedule(scenario, given)
     if (
         scenario.computes_in == "float32"
         and scenario.precision.param_dtype is None

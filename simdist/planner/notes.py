@@ -12,8 +12,6 @@ from simdist.scenario import Scenario
 from simdist.storage.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.timing.compute.uncertainty import is_estimated
 
-_SLOW_LINK_DEFAULTS = {**DEFAULT_SCENARIO, "overlap": {"policy": "dataflow"}}
-
 
 def list_plan_notes(
     estimates: Sequence[RunEstimate], given: Collection[str] = (), only: Collection[str] | None = None
@@ -29,11 +27,10 @@ def list_plan_notes(
     notes = []
     for estimate in estimates:
         scenario = estimate.scenario
-        defaults = (DEFAULT_SCENARIO, _SLOW_LINK_DEFAULTS)
         keys = [
             key
             for key in list_transfer_settings(scenario)
-            if all(get_setting(scenario, key) != get_setting(one, key) for one in defaults)
+            if get_setting(scenario, key) != get_setting(DEFAULT_SCENARIO, key)
             or key in given
             or key.partition(".")[0] in given
         ]

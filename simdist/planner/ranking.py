@@ -268,7 +268,7 @@ def rank_methods(
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     search = LayoutSearch(base, given, simulators)
-    own = build_own_candidate(scenario, given)
+    own = build_own_candidate(scenario)
     planner = EqualPlanner(search.plan_shared, simulators, scenario, [own.settings])
     rows: list[RankedMethod] = []
     analyses = ForkedBatches[_Analysis]()
@@ -288,8 +288,8 @@ def rank_methods(
         try:
             varied = vary_scenario(scenario if candidate.label == OWN_METHOD else base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                chosen, scenarios[candidate.label], planned = plan_fastest_form(candidate, varied, planner)
-                add_row(chosen, *planned)
+                add_row(candidate, *planner(varied))
+                scenarios[candidate.label] = varied
         except InputError as error:
             left_out[candidate.label] = str(error)
 
@@ -406,21 +406,6 @@ def _find_larger_batch(
         return None
     settings = {"accumulate": large.candidate.settings["accumulate"]}
     return Reversal("batch", *overtaker, settings, large.plan.global_batch)
-
-
-def plan_fastest_form(
-    candidate: Candidate, scenario: Scenario, planner: Planner
-) -> tuple[Candidate, Scenario, tuple[RunEstimate, MemoryFit]]:
-    """Return the candidate with its scenario and plan, including its ``unsharded`` settings if they are faster."""
-    planned = planner(scenario)
-    mesh = planned[0].scenario.mesh
-    if candidate.unsharded and mesh.shards == 1 and mesh.replicas > 1:
-        with suppress(InputError):  # the user's optimizer need not have these settings
-            varied = vary_scenario(scenario, candidate.unsharded)
-            rival = planner(varied)
-            if _rank_plan(rival[0]) < _rank_plan(planned[0]):
-                return replace(candidate, settings={**candidate.settings, **candidate.unsharded}), varied, rival
-    return candidate, scenario, planned
 
 
 def add_bf16_label(ranking: Ranking) -> Ranking:

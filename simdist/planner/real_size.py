@@ -12,15 +12,15 @@ from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.link_settings import CONNECTIONS_KEY
-from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
+from simdist.planner.candidates import BASELINE, select_precision
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
-from simdist.planner.one_site_run import is_exact, is_wide_cast
-from simdist.planner.ranking import plan_fastest_form, trace_step_seconds
+from simdist.planner.one_site_run import is_exact
+from simdist.planner.ranking import trace_step_seconds
 from simdist.planner.retiming import find_one_way_latency, find_slow_link
 from simdist.planner.reversals import find_tf32_reversal
 from simdist.planner.setup_text import (
@@ -70,7 +70,7 @@ def compare_plans(
     given: Collection[str] = (),
     tokens: float | None = None,
     aliases: Mapping[str, str] = {},
-    keep_forms: bool = False,
+    frees_sharding: bool = False,
     studied: Mapping[str, StudiedRun] = {},
     maps_links: bool = False,
 ) -> RealSizeComparison:
@@ -82,8 +82,8 @@ def compare_plans(
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
         tokens: the baseline's training tokens.
         aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
-        keep_forms: whether the methods were set up for this cluster. Otherwise the plan chooses how each optimizer
-            distributes its matrices, and shards that span sites keep their sharding.
+        frees_sharding: whether the methods were set up for this cluster. Otherwise shards that span sites keep their
+            sharding, as in the study.
         studied: the run from which each method's multiplier comes, by label.
         maps_links: whether to add :attr:`RealSizeComparison.surfaces`.
 
@@ -99,7 +99,7 @@ def compare_plans(
     pinned_search = LayoutSearch(base, {*given, *SHARDING_KEYS}, simulators, site_size)
 
     def search(scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
-        is_pinned = not keep_forms and "shards" in measure_spans(scenario)
+        is_pinned = not frees_sharding and "shards" in measure_spans(scenario)
         return (pinned_search if is_pinned else free_search).plan_shared(scenario)
 
     planner = EqualPlanner(search, simulators, base, methods.values())
@@ -128,16 +128,9 @@ def compare_plans(
         name = label
         method = aliases.get(label, label)
         try:
-            scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
-            if scenario.schedule.timeless:  # the others allow no overlap, and the plan explains why it rejects them
-                scenario = vary_scenario(base, settings)
-            form = {} if keep_forms else reset_form(scenario)
-            candidate = build_own_candidate(override(scenario, form), given)
-            candidate = replace(candidate, settings={**form, **candidate.settings})
-            candidate, scenario, (estimate, fit) = plan_fastest_form(
-                candidate, override(scenario, candidate.settings), planner
-            )
-            add_choice(label, method, estimate, {**candidate.settings, **fit.settings}, False)
+            scenario = vary_scenario(base, settings)
+            estimate, fit = planner(scenario)
+            add_choice(label, method, estimate, {**fit.settings}, False)
             if multipliers[method].source != "given" and (fixed := list_fixed_settings(scenario)):
                 fixed_settings[label] = fixed
             if is_exact(scenario):
@@ -146,7 +139,7 @@ def compare_plans(
             if label in aliases or not has_slow_links:
                 continue
             if site := plan_method_alone(scenario, simulators, planner):
-                add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
+                add_choice(name, label, site.plan, {**site.settings, **site.fit.settings}, True)
         except InputError as error:
             left_out[name] = str(error)
 
@@ -262,19 +255,6 @@ def _carry_over(
         Layout(scenario.mesh.model_dump(), measure_spans(scenario)),
     )
     return CarriedOver(in_study, in_plan, exact, *layouts)
-
-
-def reset_form(scenario: Scenario) -> dict[str, str]:
-    """Return the override that lets a plan choose which workers process an optimizer's full matrices.
-
-    ``form: gather`` suits a study without shards, but on a real cluster it makes every shard repeat all the work.
-    The forms send different tensors, so the form stays if the method compresses those below 16 bits.
-    """
-    if getattr(scenario.optimizer, "form", None) not in ("gather", "replicated"):
-        return {}
-    field = type(scenario.optimizer).model_fields.get("form")
-    has_owners = field is not None and field.default == "owner"  # a user's class may implement only one form
-    return {"optimizer.form": "owner"} if has_owners and is_wide_cast(scenario.codecs["factors"]) else {}
 
 
 def list_fixed_settings(scenario: Scenario) -> list[str]:

@@ -7,17 +7,15 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.network.bottleneck_links import scale_rates
+from simdist.network.topology import scale_rates
 from simdist.planner import core
 from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.memory_fit import change_plan
-from simdist.planner.model_scenarios import select_schedule
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.scenario.timing_config import resize_shards
 from simdist.settings.registry import format_call, parse_call
 from simdist.settings.units import format_rate
-from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW
 
 #: A remedy must raise the throughput by at least this factor.
 MIN_SPEEDUP = 1.05
@@ -91,13 +89,7 @@ def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
     groups, remainder = divmod(len(topology.clusters(hosts)), mesh.replicas * mesh.stages)
     if groups > 1 and not remainder and mesh.shards % groups == 0:
         shards = mesh.shards // groups
-        sizes = {"mesh.replicas": mesh.replicas * groups, **resize_shards(mesh, shards)}
-        # A plan with these sizes would select this schedule by default.
-        replicated = mesh.model_copy(update={"replicas": mesh.replicas * groups})
-        schedule = select_schedule(scenario.model_copy(update={"mesh": replicated}), ())
-        if schedule.pop("overlap", None) and scenario.overlap.policy == "fsdp":
-            schedule |= AUTO_DATAFLOW
-        yield sizes | schedule
+        yield {"mesh.replicas": mesh.replicas * groups, **resize_shards(mesh, shards)}
         if shards not in (1, mesh.shape.secondary_shards):
             yield {"mesh.reshard_after_forward": shards}
 

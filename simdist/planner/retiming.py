@@ -6,9 +6,10 @@ from statistics import fmean
 from typing import Any, Protocol
 
 from simdist.network import Topology
-from simdist.network.bottleneck_links import list_main_rates, scale_rates
+from simdist.network.bottleneck_links import list_main_rates
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.route_latency import count_latencies
+from simdist.network.topology import scale_rates
 from simdist.runs.replay.core import replay
 from simdist.runs.replay.recording import RecordedSteps
 from simdist.scenario import Scenario

@@ -16,6 +16,7 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
+from simdist.network.builtin_topologies.rail_optimised import H100_SERVER_RATE
 from simdist.planner.candidates import BASELINE, OWN_METHOD, STUDY_RATE, list_candidates
 from simdist.planner.core import RunEstimate, SimulatorCache, build_meta_task, plan
 from simdist.planner.model_scenarios import vary_scenario
@@ -170,7 +171,12 @@ def _describe_base(large: Scenario) -> dict[str, Any]:
         **accumulation,
         **training,
         "wire": codecs,
-        "network": {"topology": "sites", **_place_workers(large, sizes), **link},
+        "network": {
+            "topology": "sites",
+            "server_bandwidth": format_rate(H100_SERVER_RATE),
+            **_place_workers(large, sizes),
+            **link,
+        },
         "compute": {"device": "custom", "peak_flops": _PROBE_FLOPS, "factorisation": _PROBE_FLOPS},
     }
 
@@ -215,7 +221,7 @@ def _scale_method(
 
 
 def _list_variants(row: RankedMethod, ranking: Ranking) -> Iterator[dict[str, Any]]:
-    """Yield a row's settings for the small model: as planned, in its unsharded form, and at lower fixed ranks."""
+    """Yield a row's settings for the small model: as planned, and at lower fixed ranks."""
     candidate = row.candidate
     scenario = row.plan.scenario
     settings = {**candidate.settings, **(candidate.study or {})}
@@ -227,8 +233,7 @@ def _list_variants(row: RankedMethod, ranking: Ranking) -> Iterator[dict[str, An
     ranks = _read_fixed_ranks(scenario)
     steps = range(2 * max(ranks.values(), default=0).bit_length() or 1)
     lowered = dict.fromkeys(tuple(max(1, round(rank / 2 ** (step / 2))) for rank in ranks.values()) for step in steps)
-    for form in [{}, candidate.unsharded] if candidate.unsharded else [{}]:
-        yield from ({**settings, **form, **dict(zip(ranks, values, strict=True))} for values in lowered)
+    yield from ({**settings, **dict(zip(ranks, values, strict=True))} for values in lowered)
 
 
 def _read_fixed_ranks(scenario: Scenario) -> dict[str, int]:

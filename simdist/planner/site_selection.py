@@ -14,7 +14,7 @@ from simdist.errors import InputError
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.memory_fit import MemoryFit, change_plan, plan_in_memory, rank_fit
-from simdist.planner.model_scenarios import is_one_hop_faster, vary_scenario
+from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.remedies import MIN_SPEEDUP
 from simdist.runs.batch_split import keep_global_batch, list_worker_speeds
 from simdist.runs.one_site import list_sites, measure_site_speed, select_sites
@@ -183,8 +183,6 @@ def plan_best_subset(
         with suppress(InputError), warnings.catch_warnings():  # the method may need more replicas
             warnings.simplefilter("ignore")
             settings = keep_global_batch(scenario, _select(scenario, sites, list(kept)), round_up=False)
-            if settings.get("mesh.replicas") == 2 and is_one_hop_faster(change_plan(scenario, settings)):
-                settings["mesh.one_hop"] = True  # as a plan of only these sites would
             _, fits[kept] = planner(change_plan(scenario, settings))
     speedups = {kept: fitted.count_days(1) / fit.plan.count_days(1) for kept, fit in fits.items() if fit.plan}
     best = max(speedups, key=speedups.__getitem__, default=None)
@@ -195,8 +193,6 @@ def plan_best_subset(
     assert fit.plan is not None
     chosen = fit.plan.scenario
     sizes: dict[str, Any] = {"mesh.replicas": chosen.mesh.replicas, "accumulate": chosen.accumulate}
-    if chosen.mesh.one_hop and chosen.mesh.replicas == 2:
-        sizes["mesh.one_hop"] = True
     if chosen.accumulate_sync != scenario.accumulate_sync:
         sizes["accumulate_sync"] = chosen.accumulate_sync
     return SubsetPlan(unhelpful, {**sizes, **fit.settings}, fit.plan)

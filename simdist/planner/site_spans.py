@@ -12,7 +12,8 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.network.bottleneck_links import LinkCut, find_links
+from simdist.network.bottleneck_links import LinkCut
+from simdist.network.topology import find_links
 from simdist.planner.candidates import describe_pipeline
 from simdist.runs.batch_split import keep_global_batch
 from simdist.scenario import Scenario

@@ -44,6 +44,7 @@ from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.overrides import override
 from simdist.scenario.row_shares import assume_row_shares
+from simdist.scenario.scenario import select_timed_rule
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_process_memory, check_size, estimate_memory
 from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
@@ -176,7 +177,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     reshards = scenario.mesh.reshard_after_forward
     job = Job(
         task=task,
-        rule=scenario.optimizer.unwrap(),
+        rule=select_timed_rule(scenario),
         transforms=(SharpnessAware(radius),) if (radius := scenario.optimizer.ascent_radius) else (),
         mesh=scenario.mesh.shape.per_stage,
         steps=scenario.steps,

@@ -8,9 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.scenario.timing_config import FAST_CLUSTER, HasTimingConfig
 from simdist.settings.units import format_time, parse_count, parse_time
-from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.settings import ComputeSettings
 
 _RATE = re.compile(r"(?P<count>.+?) *(tok(ens)?|examples|samples) */ *s(ec)?(?P<each> */ *gpu)?", re.IGNORECASE)
@@ -93,12 +91,6 @@ def check_scalable(compute: ComputeSettings) -> None:
     for key in ("profile", "scale"):
         if (value := getattr(compute, key)) is not None:
             raise InputError(f"--measured: got it with compute.{key}={value}; expected only one of them")
-
-
-def describe_fast_cluster(timed: HasTimingConfig, device: str | None = None) -> dict[str, Any]:
-    """Return the network of servers with a fast link per GPU, for ``device`` or else the device of ``timed``."""
-    links = (timed.compute.sheet if device in (None, timed.compute.device) else devices.get(device)).links
-    return {**FAST_CLUSTER, **({} if links is None else {"server_bandwidth": 8 * links})}
 
 
 def calibrate(simulate: Callable[[float], float], seconds: float, setup: str) -> Calibration:

@@ -19,6 +19,7 @@ from simdist.program.program import Program
 from simdist.program.transfer_labels import Label
 from simdist.runs.builders import build_job, build_program, build_wiring
 from simdist.scenario import Scenario, WireSettings
+from simdist.scenario.timing_config import OVERLAP
 from simdist.schedules import Job, Schedule
 from simdist.settings import declares, is_built_in
 from simdist.storage.unused_settings import UNUSED, get_setting
@@ -61,7 +62,8 @@ def list_transfer_settings(scenario: Scenario) -> list[str]:
     # A library's handshake also delays messages.
     if changed and not scenario.lockstep and collectives_named(network.collectives).meets is None:
         chosen.append("network.collectives")
-    if overlap.policy != "none" and is_built_in(overlap) and not scenario.schedule.averages_exactly:
+    is_chosen = overlap.policy not in ("none", OVERLAP.default)
+    if is_chosen and is_built_in(overlap) and not scenario.schedule.averages_exactly:
         chosen.append("overlap.policy")
     return chosen
 

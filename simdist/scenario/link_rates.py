@@ -18,7 +18,6 @@ from pydantic import BaseModel
 from simdist.errors import InputError, join_first
 from simdist.network import Topology
 from simdist.network.route_latency import count_latencies
-from simdist.network.traces.replay import find_replaced_links
 from simdist.scenario.overrides import S
 from simdist.settings import AbsolutePath
 from simdist.settings.units import Rate, Seconds, format_rate, format_time
@@ -147,9 +146,10 @@ def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float
     if network.trace is None:
         return _changes_links(network, workers, "bandwidth", others)
 
+    replaced = network.network(workers).traced_links
+
     def read_untraced_rates(bandwidth: float) -> list[float]:
         built = network.model_copy(update={"bandwidth": bandwidth, "trace": None}).network(workers)
-        replaced = find_replaced_links(network.trace, built.links)
         return [rate for link, rate in enumerate(built.capacities.tolist()) if link not in replaced]
 
     own = read_untraced_rates(network.bandwidth)

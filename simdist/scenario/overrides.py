@@ -10,6 +10,9 @@ classes share keep their values, and only if those differ from the old class's d
 collectives, mode; compute: the software's settings, mfu, mbu, contention, codec, speeds, stragglers, and tf32 if
 supported). Optimizers share no keys, because a learning rate does not transfer. An engine keeps every setting that it
 supports.
+
+A default that follows from another section keeps following it: ``overlap`` the schedule, and
+``network.server_bandwidth`` the device.
 """
 
 from __future__ import annotations
@@ -27,12 +30,13 @@ from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.route_latency import ONE_WAY, count_latencies, separate_hosts
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.stored_models import keep_attached_config
-from simdist.scenario.timing_config import NETWORK, Conditions
+from simdist.scenario.timing_config import NETWORK, Conditions, get_server_rate
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings.named_config import to_plain_data
 from simdist.settings.registry import to_absolute_import_path
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.settings import complete_speed_settings
+from simdist.timing.overlap import Dataflow, NoOverlap
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -122,6 +126,8 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     if 0 < len(indexed) < len(changes):
         return override(override(scenario, {key: changes[key] for key in changes if key not in indexed}), indexed)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
+    if "schedule" in data and not data["schedule"].timeless and data["overlap"] == NoOverlap():
+        data["overlap"] = Dataflow()  # validation restores `none` if the new schedule needs it too
     changes = {canonicalize_key(key, value): to_plain_data(value, scenario.kinds) for key, value in changes.items()}
     changes = complete_speed_settings(changes, "compute.", getattr(data.get("compute"), "software", None))
     for section, (choice, _) in SECTION_SELECTORS.items():  # Saved scenarios refer to files by absolute path.
@@ -164,9 +170,22 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     changed = validate_settings(type(scenario), data)
     if changes.keys() & {"compute", "compute.device", "compute.tf32"} == {"compute.device"} and scenario.compute.tf32:
         changed = override(changed, {"compute.tf32": "tf32" in changed.compute.sheet.peaks})
+    changed = _follow_device(scenario, changed, changes)
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
     return keep_attached_config(scenario, changed)
+
+
+def _follow_device(old: S, new: S, changes: Mapping[str, Any]) -> S:
+    """Give servers that had the links of the former device those of the new one, unless ``changes`` sets them."""
+    before, after = get_server_rate(old.compute), get_server_rate(new.compute)
+    if before == after or "network" in changes or getattr(old.network, "server_bandwidth", None) != before:
+        return new
+    carried = INTRA_SERVER_KEYS.get(new.network.topology, {})
+    key = next((key for key, source in carried.items() if source == "server_bandwidth"), "server_bandwidth")
+    if f"network.{key}" in changes or getattr(new.network, key, None) != before:
+        return new
+    return override(new, {f"network.{key}": after})
 
 
 def has_default_steps(scenario: Scenario | Conditions) -> bool:

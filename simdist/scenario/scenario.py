@@ -20,7 +20,9 @@ from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
 from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, dump_settings
 from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
+from simdist.optimizers.device_kernels import time_gpu_kernels
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
 from simdist.scenario.combinations import check_combinations
@@ -50,6 +52,7 @@ from simdist.scenario.timing_config import (
     OverlapSetting,
     check_overlap_source,
     check_timing_config,
+    resolve_defaults,
 )
 from simdist.scenario.validation_errors import validate_settings
 from simdist.scenario.variable_length import has_unequal_payloads
@@ -57,6 +60,7 @@ from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind, to_plain_data
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
+from simdist.timing.overlap import Dataflow
 from simdist.workloads.workload import Unit, Workload, workloads
 
 WORKLOAD = ComponentKind(workloads, Workload, "simdist.workloads")
@@ -89,7 +93,8 @@ class Scenario(Settings):
         privacy: per-example gradient clipping with Gaussian noise (DP-SGD); null disables it.
         network: the network topology and the collective algorithms.
         compute: the speed of the simulated devices.
-        overlap: the policy for overlapping communication with computation.
+        overlap: the policy for overlapping communication with computation. The default is ``dataflow``, or ``none`` if
+            the schedule's results depend on the order in which messages arrive.
         engine: how the workers are executed on real hardware; results do not depend on it.
         evaluation: when and how the validation loss is computed.
         diagnostics: how often optimizer diagnostics are recorded.
@@ -140,7 +145,7 @@ class Scenario(Settings):
     privacy: PrivacySettings | None = None
     network: NetworkSetting = Field(default_factory=lambda: NETWORK.instantiate("star"))
     compute: ComputeSettings = Field(default_factory=ComputeSettings)
-    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("none"))
+    overlap: OverlapSetting = Field(default_factory=Dataflow)
     engine: EngineSettings = Field(default_factory=EngineSettings)
     evaluation: EvaluationSettings = Field(default_factory=EvaluationSettings)
     diagnostics: DiagnosticsSettings = Field(default_factory=DiagnosticsSettings)
@@ -152,6 +157,7 @@ class Scenario(Settings):
 
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:
+        resolve_defaults(self, self.schedule.timeless)
         self.engine.check_actor_count(self.workers, self.mesh.describe_size())
         check_combinations(self)
         self.compression.check_mesh(self.mesh)
@@ -307,6 +313,12 @@ def torch_dtype(name: str) -> torch.dtype:
     dtype = getattr(torch, name)
     assert isinstance(dtype, torch.dtype)
     return dtype
+
+
+def select_timed_rule(scenario: Scenario) -> Rule:
+    """Return the optimizer that updates the parameters, and records the costs of the simulated device's kernels."""
+    rule = scenario.optimizer.unwrap()
+    return time_gpu_kernels(rule) if scenario.compute.sheet.kernels else rule
 
 
 def check_machine(scenario: Scenario) -> None:

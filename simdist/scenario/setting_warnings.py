@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
-from math import isclose, prod
+from math import prod
 from typing import Any
 
 from simdist.errors import InputError, join_first, suggest
-from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
@@ -53,7 +52,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
     inner = scenario.schedule.averages("shards", job)
     return [
         *task.notes,
-        *_note_trace(scenario),
+        *(read_trace_file(trace).notes if (trace := scenario.network.trace) else ()),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
         *([] if planned else suggest_stacking(scenario, task)),
@@ -80,23 +79,8 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *review_compute_dtype(scenario),
         *review_reduce_dtype(scenario, planned),
         *review_gpu_settings(scenario),
-        *_note_server_links(scenario),
         *_note_spread_replicas(scenario),
     ]
-
-
-def _note_server_links(scenario: Scenario) -> Iterator[str]:
-    """Report servers that have an H100's NVLink by default, although their GPUs have other links."""
-    network = scenario.network
-    links = scenario.compute.sheet.links
-    if not isinstance(network, RailOptimised | Sites) or links is None or scenario.compute.groups:
-        return
-    rate = network.server_bandwidth
-    if rate == RailOptimised().server_bandwidth and not isclose(rate, 8 * links) and scenario.workers > 1:
-        yield (
-            f"network.server_bandwidth: servers have the NVLink of an H100 ({format_rate(rate)}); set "
-            f"{format_rate(8 * links)} for {scenario.compute.device}"
-        )
 
 
 def _note_spread_replicas(scenario: Scenario) -> Iterator[str]:
@@ -107,24 +91,6 @@ def _note_spread_replicas(scenario: Scenario) -> Iterator[str]:
         yield (
             f"mesh.shards: a replica's {mesh.shards} shards span several sites of {network.site_size}, so FSDP's "
             f"gathers cross the slow links; set network.site_size={mesh.shards} for one replica per site"
-        )
-
-
-def _note_trace(scenario: Scenario) -> Iterator[str]:
-    """Yield the notes on a bandwidth trace, and a warning if it gives one rate to links that otherwise differ."""
-    if (trace := scenario.network.trace) is None:
-        return
-    parsed = read_trace_file(trace)
-    yield from parsed.notes
-    if trace.link is not None or not any(series.absolute and series.link == "*" for series in parsed.series):
-        return
-    network = scenario.network.network(scenario.workers)
-    rates = {network.links[link]: network.capacities[link] for link in network.link_of.values()}
-    if len(set(rates.values())) > 1:
-        slowest, *_, fastest = sorted(rates, key=rates.__getitem__)
-        yield (
-            f"network.trace replaces the bandwidth of every link, of {fastest!r} as well as the slower {slowest!r}; "
-            "set network.trace.link to a pattern for the measured links, or to '*' for all"
         )
 
 

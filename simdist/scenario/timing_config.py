@@ -23,16 +23,19 @@ from pydantic import (
 from simdist.communication.algorithms import collectives_named
 from simdist.errors import InputError
 from simdist.machine.limits import WORKER_LIMIT
+from simdist.network.builtin_topologies.rail_optimised import H100_SERVER_RATE, RailOptimised
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
 from simdist.program.transfer_labels import ExchangeOptions
 from simdist.settings import Coerced, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind, make_validation_error, to_plain_data
+from simdist.timing.compute.device_specs import CUSTOM, PCIE
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_group
-from simdist.timing.overlap import Overlap, overlaps
+from simdist.timing.overlap import Dataflow, NoOverlap, Overlap, overlaps
 
 NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
-OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="none")
+OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="dataflow")
 #: Network settings for a cluster of servers with NVLink and one NIC per GPU.
 FAST_CLUSTER = {"topology": "rail-optimised", "bandwidth": "400Gbit/s", "latency": "1us", "collectives": "nccl"}
 
@@ -212,10 +215,11 @@ class Conditions(Settings):
     mesh: MeshSettings = Field(default_factory=MeshSettings)
     network: NetworkSetting = Field(default_factory=lambda: NETWORK.instantiate("star"))
     compute: ComputeSettings = Field(default_factory=ComputeSettings)
-    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("none"))
+    overlap: OverlapSetting = Field(default_factory=Dataflow)
 
     @model_validator(mode="after")
     def _check_consistent(self) -> Conditions:
+        resolve_defaults(self)
         check_timing_config(self)
         return self
 
@@ -228,6 +232,30 @@ class Conditions(Settings):
         """Return the mesh, network, compute and overlap settings as nested dicts and lists."""
         data: Mapping[str, Any] = to_plain_data(self, self.kinds)
         return data
+
+
+def get_server_rate(compute: ComputeSettings) -> float:
+    """Return the bit/s between a device and its server's switch. A custom device has PCIe, and a CPU an H100's rate."""
+    links = PCIE if compute.device == CUSTOM else compute.sheet.links
+    return 8 * links if links else H100_SERVER_RATE
+
+
+def resolve_defaults(timed: HasTimingConfig, timeless: bool = True) -> None:
+    """Fill in the defaults that follow from other sections, while the frozen settings ``timed`` are validated.
+
+    Args:
+        timeless: whether the schedule's results are independent of timing, without which nothing can overlap.
+    """
+    fields = vars(timed)
+    if not timeless and timed.overlap == Dataflow():
+        fields["overlap"] = NoOverlap()
+    network = timed.network
+    if isinstance(network, RailOptimised | Sites) and (
+        network.server_bandwidth is None or "server_bandwidth" not in network.model_fields_set
+    ):
+        fields["network"] = network.model_copy(update={"server_bandwidth": get_server_rate(timed.compute)})
+        # The section may be reused with another device.
+        timed.network.model_fields_set.discard("server_bandwidth")
 
 
 def check_overlap_source(overlap: Overlap, launched: bool) -> None:
@@ -243,7 +271,7 @@ def check_overlap_source(overlap: Overlap, launched: bool) -> None:
     if not launched and not overlap.suits_scenarios:
         raise InputError(
             f"overlap.policy: got {overlap.policy!r}, which needs the streams that `simdist launch` records; expected "
-            "'none', 'ddp' or 'fsdp' for a scenario"
+            "'dataflow', 'ddp', 'fsdp' or 'none' for a scenario"
         )
 
 

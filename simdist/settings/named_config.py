@@ -21,7 +21,7 @@ from pydantic_core import PydanticCustomError, to_jsonable_python
 from simdist.errors import InputError
 from simdist.settings import Settings, resolve_absolute_path
 from simdist.settings.registry import Registry, get_import_path
-from simdist.settings.units import Rate, Seconds, format_rate, format_time, parse_rate, parse_time
+from simdist.settings.units import DerivedRate, Rate, Seconds, format_rate, format_time, parse_rate, parse_time
 from simdist.settings.validation_messages import CUSTOM_ERROR_TYPE as CUSTOM_ERROR_TYPE
 from simdist.settings.validation_messages import describe_unknown_key as describe_unknown_key
 from simdist.user_frames import describe_error
@@ -196,6 +196,7 @@ def to_plain_data(value: Any, kinds: Iterable[ComponentKind]) -> Any:
 # Type checkers do not know that an Annotated alias has __metadata__ at run time.
 _UNIT_FORMATS = [
     (Rate.__metadata__[0], format_rate, parse_rate),  # type: ignore[attr-defined]
+    (DerivedRate.__metadata__[0], format_rate, parse_rate),  # type: ignore[attr-defined]
     (Seconds.__metadata__[0], format_time, parse_time),  # type: ignore[attr-defined]
 ]
 

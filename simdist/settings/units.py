@@ -280,5 +280,7 @@ def format_count(count: float) -> str:
 
 # Field types that accept strings with units and store plain numbers in the resolved scenario.
 Rate = Annotated[Coerced[float], BeforeValidator(lambda v: check_positive(parse_rate(v)))]
+#: A rate that a scenario fills in if it is None. Like a ``Rate``, it is saved with its unit.
+DerivedRate = Annotated[Rate | None, "derived rate"]
 Seconds = Annotated[Coerced[float], BeforeValidator(lambda v: check_non_negative(parse_time(v)))]
 Bytes = Annotated[Coerced[int], BeforeValidator(lambda v: int(check_positive(parse_size(v)))), PlainSerializer(int)]

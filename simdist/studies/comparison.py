@@ -20,7 +20,6 @@ from simdist.reports.compare.winners import count_choices
 from simdist.reports.page.experiment_summary import describe_latency
 from simdist.reports.simulation.alignment import compare_alike, list_retimed_folders
 from simdist.reports.simulation.alternatives import list_alternatives
-from simdist.reports.simulation.bucket_costs import note_costly_buckets
 from simdist.reports.simulation.crossovers import refine_crossovers
 from simdist.reports.simulation.link_map import map_links
 from simdist.reports.simulation.one_site_plan import OneSitePlan
@@ -82,7 +81,7 @@ def build_comparison(
             return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
-        comparison = note_costly_buckets(add_folder_context(compare_retimings(first), roots))
+        comparison = add_folder_context(compare_retimings(first), roots)
         requests[tuple(comparison.runs)] = [partial(compare_retimings, folders) for folders in others]
         return comparison
 

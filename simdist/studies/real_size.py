@@ -218,6 +218,9 @@ def carry_settings(
     if settings.get("wire.params") not in (None, *NATIVE_CODECS.values()) and cluster.computes_in != cluster.dtype:
         settings["precision.param_dtype"] = cluster.computes_in  # which the cluster's own wire.params may have implied
     settings |= carry_layout(scenario, cluster, given)
+    has_two_replicas = settings.get("mesh.replicas", cluster.mesh.replicas) == 2
+    if scenario.get("mesh", {}).get("one_hop") and has_two_replicas and not {"mesh", "mesh.one_hop"} & {*given}:
+        settings["mesh.one_hop"] = True
     return settings | {"accumulate": round(batch_factor * settings.get("accumulate", cluster.accumulate))}
 
 
@@ -277,7 +280,7 @@ def weigh_ranking(
     if unrated := [label for label in rows if label not in rated]:
         notes.append(f"Without a multiplier, and so not compared: {'; '.join(unrated)}.")
     comparison = compare_plans(
-        ranking.scenario, rated, multipliers, given, tokens, aliases, keep_forms=True, studied=studied
+        ranking.scenario, rated, multipliers, given, tokens, aliases, frees_sharding=True, studied=studied
     )
     if study is None:
         return replace(comparison, notes=[*notes, *comparison.notes])

@@ -10,9 +10,9 @@ import numpy as np
 
 from simdist.communication.algorithms.transfers import Phase
 from simdist.communication.ledger import LedgerEntry
-from simdist.network.bottleneck_links import LinkCut, find_links
+from simdist.network.bottleneck_links import LinkCut
 from simdist.network.network import Index, Network
-from simdist.network.topology import Topology
+from simdist.network.topology import Topology, find_links
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.shared_results import SharedResults
 

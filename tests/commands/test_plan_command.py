@@ -261,7 +261,7 @@ def test_memory_of_a_plan_by_hand() -> None:
 
 def test_memory_of_ddp_by_hand() -> None:
     """All gradients, and from the first step on a copy of them in buckets; weights again in the passes' format."""
-    planned = plan(point("llama3-8b", **{"mesh.shards": 1, "mesh.replicas": 8}))
+    planned = plan(point("llama3-8b", **{"mesh.shards": 1, "mesh.replicas": 8, "overlap": "ddp"}))
     memory, numbers = planned.memory, planned.parameters
     first, last = memory.moments["none"][0], memory.moments["none"][-1]
     assert (first.unreduced, last.unreduced) == (4 * numbers, 2 * 4 * numbers)

@@ -21,7 +21,9 @@ RECORDS = Path(__file__).parent
 TEXT = "the quick brown fox jumps over the lazy dog, and nobody minds. " * 60
 GPT = {"name": "byte_gpt", "width": 16, "depth": 1, "heads": 2, "context": 16, "batch": 2, "validation_batches": 2}
 TEACHER = {"name": "teacher", "rows": 9, "columns": 8, "matrices": 3, "heterogeneity": 0.1}
-ORTH_DION = {"name": "orth_dion", "lr": 0.02, "rank": 4}
+HOUSEHOLDER = {"left_factor": "householder"}
+MUON = {"name": "muon", "lr": 0.02, "ns_dtype": "same"}
+ORTH_DION = {"name": "orth_dion", "lr": 0.02, "rank": 4, **HOUSEHOLDER}
 FSDP, HSDP, DDP = {"shards": 4}, {"replicas": 2, "shards": 2}, {"replicas": 3}
 ACTORS = {"name": "ray", "actors": 2}
 
@@ -30,7 +32,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "fsdp": {"mesh": FSDP, "optimizer": ORTH_DION},
     "fsdp-ray": {"mesh": FSDP, "optimizer": ORTH_DION, "engine": ACTORS},
     "fsdp-stacked": {"mesh": FSDP, "optimizer": ORTH_DION, "engine": {"name": "stacked"}},
-    "hsdp-muon": {"mesh": HSDP, "optimizer": {"name": "muon", "lr": 0.02}, "network": {"topology": "ring"}},
+    "hsdp-muon": {"mesh": HSDP, "optimizer": MUON, "network": {"topology": "ring"}},
     "hsdp-int8": {
         "mesh": HSDP,
         "optimizer": {"name": "adamw", "lr": 0.01},
@@ -47,7 +49,11 @@ RUNS: dict[str, dict[str, Any]] = {
         "optimizer": {"name": "sgd", "lr": 0.05},
         "compression": {"replicas": {"name": "error_feedback"}},
     },
-    "overlapped": {"mesh": HSDP, "optimizer": {"name": "dion", "lr": 0.02, "rank": 4}, "overlap": {"policy": "fsdp"}},
+    "overlapped": {
+        "mesh": HSDP,
+        "optimizer": {"name": "dion", "lr": 0.02, "rank": 4, **HOUSEHOLDER},
+        "overlap": {"policy": "fsdp"},
+    },
     "stragglers": {"mesh": FSDP, "workload": TEACHER, "compute": {"stragglers": {"name": "lognormal", "sigma": 0.3}}},
     "nccl": {
         "mesh": {"shards": 16},
@@ -55,7 +61,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "network": {"topology": "rail-optimised", "collectives": "nccl"},
     },
     "diloco": {"mesh": HSDP, "optimizer": ORTH_DION, "schedule": {"name": "diloco", "every": 2}},
-    "operators": {"mesh": HSDP, "optimizer": {"name": "muon", "lr": 0.02}, "compute": {"software": "eager"}},
+    "operators": {"mesh": HSDP, "optimizer": MUON, "compute": {"software": "eager"}},
     "irregular": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}},
     "irregular-ray": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}, "engine": ACTORS},
 }
@@ -69,6 +75,7 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
         "workload": {**GPT, "corpus": f"file:{text}"},
         "optimizer": {"name": "sgd", "lr": 0.05},
         "diagnostics": {"every": 2},
+        "overlap": {"policy": "none"},
         **settings,
     }
     if "software" not in (compute := scenario.setdefault("compute", {})):

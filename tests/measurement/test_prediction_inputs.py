@@ -77,7 +77,8 @@ def test_whole_rounds_are_timed_after_the_warm_up():
         ({"mesh.shards": 2, "engine.device": "cuda"}, {"overlap.policy": "fsdp"}),
         ({"mesh.replicas": 2, "overlap": "ddp"}, {"overlap.policy": "none", "mesh.gradient_sync": "once"}),
         ({"mesh.replicas": 2, "overlap": "dataflow"}, {}),
-        ({"mesh.replicas": 2, "schedule": "diloco"}, {}),
+        ({"mesh.replicas": 2, "schedule": "diloco"}, {"overlap.policy": "none"}),
+        ({"mesh.replicas": 2, "schedule": "diloco", "overlap": "none"}, {}),
     ],
 )
 def test_the_prediction_overlaps_what_the_job_does(changes, expected):

@@ -468,3 +468,8 @@ CASES: tuple[Case, ...] = (
         why="its weight decay is part of the gradient",
     ),
 )
+
+
+def with_owners(rule: Rule) -> Rule:
+    """Return the form that a case's closed form describes on every mesh. The default has owners only with shards."""
+    return rule.model_copy(update={"form": "owner"}) if getattr(rule, "form", None) == "auto" else rule

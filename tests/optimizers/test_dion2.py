@@ -172,7 +172,7 @@ def test_bytes_in_closed_form(mesh: MeshShape, count: int, shape: tuple[int, int
         "dion3 shard": (Dion3(lr=0.1, rescale="shard"), submatrix(0.25, whole=whole)),
         "gather": (Dion2(lr=0.1, form="gather"), submatrix(0.25, whole=whole, back=False)),
     }[kind]
-    rule = rule.model_copy(update={"scope": scope})
+    rule = rule.model_copy(update={"scope": scope, "form": "gather" if kind == "gather" else "owner"})
     parameters = [Parameter(f"p{i}", shape) for i in range(count)]
     got = train(Cohort(), mesh, rule, parameters, random_gradient(parameters), steps=1)
     assert got.sent(factors=4, statistics=4) == pytest.approx(form(*shape, count, mesh), rel=1e-12)

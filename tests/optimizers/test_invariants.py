@@ -12,7 +12,7 @@ import torch
 
 from simdist.contrib import METHODS
 from simdist.optimizers import SAM, MeshShape, optimizers
-from tests.optimizers.catalogue import CASES, Case, Limit
+from tests.optimizers.catalogue import CASES, Case, Limit, with_owners
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, random_gradient, train
 from tests.optimizers.invariant_runs import (
     ALONE,
@@ -129,7 +129,7 @@ def test_identical_workers_match_a_single_worker(case: Case, driver: Driver, mes
 def test_bytes_match_the_closed_form(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """DDP, FSDP, HSDP and one worker, with uneven shards, empty ones, and dummies."""
     assert case.sent is not None
-    outcome = random_run(case.rule, mesh, driver)
+    outcome = random_run(with_owners(case.rule), mesh, driver)
     stacks = [assignment.stack for assignment in outcome.results[0].assignments]
     expected = STEPS * sum(case.sent(*stack.shape, len(stack.names), mesh) for stack in stacks)
     assert outcome.sent(factors=4, statistics=4, grads=4, params=4, packed=1) == pytest.approx(expected, rel=1e-12)

@@ -152,7 +152,7 @@ def test_replicated_is_gather_without_shards() -> None:
 def test_owners_can_send_parameters_in_place_of_updates(driver: Driver, workers: int) -> None:
     mesh, gradient = MeshShape(workers, 1), random_gradient(PARAMETERS)
     params, updates = (
-        train(driver, mesh, Muon(lr=0.1, weight_decay=0.1, returns=returns), PARAMETERS, gradient)
+        train(driver, mesh, Muon(lr=0.1, weight_decay=0.1, form="owner", returns=returns), PARAMETERS, gradient)
         for returns in ("params", "updates")
     )
     for trained in params.results:

@@ -1,5 +1,7 @@
 """The all-zero matrices that pad a stack cost no bytes, time or planned memory, unless a setting asks for them."""
 
+from dataclasses import replace
+
 import pytest
 
 import simdist
@@ -11,7 +13,7 @@ from simdist.planner.core import plan
 from simdist.reports.compare.warnings import list_warnings
 from simdist.scenario.overrides import override
 from simdist.storage.run_reader import read_run
-from tests.optimizers.catalogue import CASES
+from tests.optimizers.catalogue import CASES, with_owners
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]
@@ -19,8 +21,12 @@ __all__ = ["call"]
 ROWS = 128
 COLUMNS = 16
 BANDWIDTH = 8e6
-RULES = {case.id: case for case in CASES if case.rule.by_matrix and case.sent is not None}
-MUON = {"name": "muon", "lr": 0.02}
+RULES = {
+    case.id: replace(case, rule=with_owners(case.rule))
+    for case in CASES
+    if case.rule.by_matrix and case.sent is not None
+}
+MUON = {"name": "muon", "lr": 0.02, "form": "owner"}
 ORTH_DION = {"name": "orth_dion", "lr": 0.02, "rank": 4}
 #: (replicas, shards, matrices). Most have fewer matrices than shards, or an owner with fewer than the others.
 LAYOUTS = [

@@ -71,7 +71,10 @@ def test_elementwise_rules_need_no_dummies_but_keep_decay_apart() -> None:
 
 
 def test_titles_tell_names_and_dummies() -> None:
-    assert stacks(Muon(lr=0.1), MODEL[2:5], MeshShape(4, 1))[0].stack.title == "square0+square1+square2+1 dummies"
+    assert (
+        stacks(Muon(lr=0.1, form="owner"), MODEL[2:5], MeshShape(4, 1))[0].stack.title
+        == "square0+square1+square2+1 dummies"
+    )
     assert stacks(SGD(lr=0.1), MODEL[2:4], MeshShape(4, 1))[0].stack.title == "square0+square1"
 
 

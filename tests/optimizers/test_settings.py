@@ -52,17 +52,3 @@ def test_an_auxiliary_lion_steps_along_the_sign():
 def test_a_name_that_cannot_run_is_rejected(build):
     with pytest.raises(InputError, match=r"got 'mu(on|loco)'.*expected '?(adamw|diloco)"):
         build()
-
-
-@pytest.mark.parametrize(
-    ("given", "dtype"),
-    [
-        ({}, "bfloat16"),
-        ({"kernel": "newton_schulz"}, "bfloat16"),
-        ({"kernel": "newton_schulz", "ns_dtype": "same"}, None),
-        ({"kernel": "svd"}, None),
-        ({"kernel"}, None),
-    ],
-)
-def test_a_plan_iterates_in_bfloat16_unless_told_otherwise(given, dtype):
-    assert Muon.to_plan(given).get("ns_dtype") == dtype

@@ -192,12 +192,17 @@ CLAIMS = [
         for script in (bandwidth_vs_convergence, encoded_optimizers)
         for method in script.BEST
     ),
-    *list_script_claims(
-        low_communication,
-        low_communication_study.study,
-        "low_communication",
-        low_communication_study.METHODS,
-        dict.fromkeys(["steps", "lr_schedule.warmup", "workload.validation_batches"], "it is half as long"),
+    *(
+        claim
+        for method in low_communication_study.METHODS
+        for claim in list_script_claims(
+            low_communication,
+            low_communication_study.study,
+            "low_communication",
+            [method],
+            dict.fromkeys(["steps", "lr_schedule.warmup", "workload.validation_batches"], "it is half as long")
+            | ({"optimizer.form": "the default makes the same updates, and sends less"} if method == "Muon" else {}),
+        )
     ),
     *list_script_claims(rank_mismatch, studies.small, "small", ["Dion"], RANK_MISMATCH),
     *(

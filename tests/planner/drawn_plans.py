@@ -23,8 +23,7 @@ import numpy as np
 import simdist
 from simdist.communication.algorithms import collectives
 from simdist.errors import Diverged, InputError
-from simdist.network.bottleneck_links import find_links
-from simdist.network.topology import Topology, topologies
+from simdist.network.topology import Topology, find_links, topologies
 from simdist.planner.core import plan
 from simdist.planner.model_scenarios import use_default_steps
 from simdist.runs.builders import build_job, build_program, build_task

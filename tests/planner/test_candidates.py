@@ -6,13 +6,11 @@ import pytest
 
 from simdist.planner.candidates import (
     CANDIDATES,
-    build_own_candidate,
     list_bf16_baselines,
     list_candidates,
     select_precision,
 )
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.scenario.overrides import override
 
 INT4 = "int4(bucket=64)"
 #: The setting that trades each method's bytes for convergence, its planned value, and other defining settings.
@@ -116,15 +114,6 @@ def test_both_baselines_have_an_inexact_bf16_variant():
         ("AdamW, bf16 gradients", "bf16", False),
         ("AdamW, bf16, large batch", "bf16", False),
     ]
-
-
-@pytest.mark.parametrize(("kernel", "dtype"), [("newton_schulz", "bfloat16"), ("svd", "same")])
-def test_naming_the_default_kernel_keeps_the_planned_dtype(kernel, dtype):
-    settings = {"optimizer": "muon", "optimizer.kernel": kernel}
-    [scenario] = build_plan_scenarios("gpt2-124m", settings, {}).values()
-    assert scenario.optimizer.ns_dtype == dtype
-    own = build_own_candidate(override(scenario, {"optimizer.ns_dtype": "same"}), settings)
-    assert own.settings.get("optimizer.ns_dtype", "same") == dtype
 
 
 def test_a_given_section_replaces_the_fixed_value_of_a_sweep(tmp_path):

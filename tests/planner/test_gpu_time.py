@@ -61,9 +61,9 @@ def test_a_device_brings_its_own_links(device):
     assert not any("server_bandwidth" in note for note in named.notes)
 
 
-def test_a_given_mfu_keeps_the_default_links_with_a_note():
-    notes = plan({"compute.device": "rtx4090", "compute.mfu": 0.4}).notes
-    assert any(note.startswith("network.server_bandwidth") for note in notes)
+def test_a_given_mfu_keeps_the_links_of_the_device():
+    device = {"compute.device": "rtx4090"}
+    assert plan({**device, "compute.mfu": 0.4}).scenario.network == plan(device).scenario.network
 
 
 def test_float8_is_faster_only_where_the_device_has_it():

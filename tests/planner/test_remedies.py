@@ -98,13 +98,7 @@ def test_a_pipeline_tries_a_faster_link_before_more_micro_batches(list_tried):
 
 def test_shards_across_sites_become_replicas(list_tried):
     first, *_ = list_tried("latency", "param_gather", "shards", {"mesh.replicas": 1, "mesh.shards": 6}, gpus=3)
-    assert first == {
-        "mesh.replicas": 2,
-        "mesh.shards": 3,
-        "mesh.one_hop": True,
-        "overlap.policy": "dataflow",
-        "overlap.buckets": "auto",
-    }
+    assert first == {"mesh.replicas": 2, "mesh.shards": 3}
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def test_the_same_axes_cross_the_slow_links(settings, layout, sizes, sites):
 
 def test_the_base_has_the_plans_encodings_exchange_and_clipping():
     settings = {"wire.vectors": "fp32", "precision.reduce_dtype": "float16", "wire.grads": None}
-    settings |= {"clip_grad_norm": 1.0, "accumulate": 2, "accumulate_sync": "every"}
+    settings |= {"mesh.one_hop": True, "clip_grad_norm": 1.0, "accumulate": 2, "accumulate_sync": "every"}
     cluster = build_cluster(SMALL | settings)
     small = Scenario.from_dict(scaled_study._describe_base(cluster))
     assert small.codecs | {"params": "bf16"} == cluster.codecs
@@ -133,14 +133,13 @@ def test_the_users_method_is_scaled_too(monkeypatch, settings, key, value):
     assert any("learning rate" in note for note in study["scaled_from"]["notes"])
 
 
-def test_variants_lower_a_fixed_rank_and_try_the_unsharded_form():
+def test_variants_lower_a_fixed_rank():
     candidate = replace(CANDIDATES[1], settings={}, study={})
     scenario = build_cluster(SMALL | {"compression.replicas": {"name": "powersgd", "rank": 4}})
     variants = scaled_study._list_variants(
         SimpleNamespace(candidate=candidate, plan=SimpleNamespace(scenario=scenario)), None
     )
-    found = [(one.get("optimizer.form"), one["compression.replicas.rank"]) for one in variants]
-    assert found == [(form, rank) for form in (None, "gather") for rank in (4, 3, 2, 1)]
+    assert [one["compression.replicas.rank"] for one in variants] == [4, 3, 2, 1]
 
 
 def test_a_method_without_a_fixed_rank_has_one_variant():
@@ -161,7 +160,7 @@ def test_other_bytes_than_the_plans_and_unsupported_methods_are_stated(factor, i
 
 
 def test_the_users_method_borrows_the_rates_of_its_optimizer():
-    own = candidates.build_own_candidate(build_cluster(SMALL | {"optimizer.name": "muon"}), [])
+    own = candidates.build_own_candidate(build_cluster(SMALL | {"optimizer.name": "muon"}))
     assert own.study == CANDIDATES[1].study
 
 

@@ -243,7 +243,7 @@ def test_output_dtype_applies_under_a_schedule_without_mixed_precision(dtype: st
 
 
 def test_contention_without_overlap_gets_a_note() -> None:
-    (line,) = notes(compute={"contention": 0.5})
+    (line,) = notes(compute={"contention": 0.5}, overlap="none")
     assert re.match(r"compute.contention: 0.5 .*overlap.policy .*none", line)
     assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []
 
@@ -263,22 +263,6 @@ def test_contention_without_overlap_gets_a_note() -> None:
 def test_many_small_inline_workers_get_a_note_about_stacked(changes, expected):
     found = notes(**{"mesh": {"shards": 32}, **changes})
     assert any("--engine stacked" in note for note in found) == expected
-
-
-@pytest.mark.parametrize(
-    ("topology", "column", "link", "warns"),
-    [
-        ("sites", "bandwidth_mbps", None, True),
-        ("sites", "bandwidth_mbps", "*", False),
-        ("sites", "factor", None, False),
-        ("star", "bandwidth_mbps", None, False),
-    ],
-)
-def test_one_recorded_rate_for_unequal_links_gets_a_note(tmp_path, topology, column, link, warns):
-    path = tmp_path / "trace.csv"
-    path.write_text(f"seconds,{column}\n0,2\n")
-    found = notes(mesh={"replicas": 2}, network={"topology": topology, "trace": {"path": str(path), "link": link}})
-    assert any("network.trace.link" in line for line in found) == warns
 
 
 @pytest.mark.parametrize("offload", [False, True])

@@ -3,7 +3,6 @@
 import json
 import re
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 import pytest
@@ -12,10 +11,9 @@ import simdist
 from simdist.commands.init_command import render_method
 from simdist.errors import InputError
 from simdist.files.import_trust import UntrustedCodeError
-from simdist.optimizers.muon import Muon
 from simdist.planner import candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.real_size import compare_plans, list_fixed_settings, reset_form
+from simdist.planner.real_size import compare_plans, list_fixed_settings
 from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.reports.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
@@ -266,32 +264,11 @@ def test_plans_name_fixed_sizes_start_ups_and_rejected_methods():
             compare_plans(cluster, methods, multipliers, SMALL, tokens)
 
 
-class GatheringMuon(Muon):
-    form: Literal["gather"] = "gather"
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_reset"),
-    [
-        ({"optimizer": {"name": "muon", "form": "gather"}, "wire.factors": "bf16"}, True),
-        ({"optimizer": {"name": "dion2", "form": "replicated"}}, True),
-        ({"optimizer": {"name": "muon", "form": "gather"}, "wire.factors": "int8"}, False),
-        ({"optimizer": {"name": "muon"}}, False),
-        ({"optimizer": {"name": "orth_dion", "form": "momentum"}}, False),
-        ({"optimizer": {"name": f"{__name__}:GatheringMuon"}}, False),
-    ],
-)
-def test_a_form_is_reset_only_if_the_losses_do_not_depend_on_it(settings, is_reset):
-    [scenario] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER)).values()
-    assert reset_form(scenario) == ({"optimizer.form": "owner"} if is_reset else {})
-
-
 @pytest.mark.parametrize(("shards", "chosen"), [(2, "owner"), pytest.param(1, "gather", marks=pytest.mark.slow)])
-def test_the_form_of_a_study_does_not_change_the_times_at_real_size(shards, chosen):
+def test_the_default_form_follows_the_mesh_at_real_size(shards, chosen):
     settings = {**SMALL, "mesh.shards": shards}
     [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": shards})).values()
-    forms = ("owner", "replicated")
+    forms = ("auto", chosen)
     methods = {form: {"optimizer": {"name": "muon", "form": form}, "wire.grads": "int8"} for form in forms}
     choices = compare_plans(cluster, methods, dict.fromkeys(forms, TokenMultiplier(1.0)), settings).choices
-    assert choices["replicated"].step_seconds == choices["owner"].step_seconds
-    assert choices["replicated"].settings["optimizer.form"] == chosen
+    assert choices["auto"].step_seconds == choices[chosen].step_seconds

@@ -6,8 +6,7 @@ import pytest
 from simdist.communication.algorithms import OPS, collectives, collectives_named
 from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
-from simdist.network.bottleneck_links import find_links
-from simdist.network.topology import Topology, add_link, topologies
+from simdist.network.topology import Topology, add_link, find_links, topologies
 from simdist.program import MeshShape
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.link_traffic import LinkTraffic

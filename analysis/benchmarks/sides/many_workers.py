@@ -25,7 +25,7 @@ BASE = {
     "evaluation": {"every": 0},
     "workload": {"name": "byte_gpt", "width": 64, "depth": 2, "context": 8, "batch": 1, "validation_batches": 1},
     "compute": {"device": "cpu-core"},
-    "overlap": {"policy": "dataflow"},
+    "overlap": {"policy": "dataflow", "buckets": 8},
     "engine": {"name": "stacked"},
 }
 

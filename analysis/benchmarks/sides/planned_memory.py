@@ -26,7 +26,7 @@ _ORTH_DION = {"name": "orth_dion", "lr": 0.01, "rank_fraction": RANK_FRACTION}
 METHODS: dict[str, dict[str, Any]] = {
     "adamw": {"optimizer": {"name": "adamw", "lr": 0.001}},
     "orth_dion": {"optimizer": _ORTH_DION},
-    "buckets": {"optimizer": _ORTH_DION, "overlap": {"policy": "dataflow"}},
+    "buckets": {"optimizer": _ORTH_DION, "overlap": {"policy": "dataflow", "buckets": 8}},
     "muloco": {"optimizer": {"name": "muon", "lr": 0.01}, "schedule": {"name": "muloco", "every": 2}},
 }
 

@@ -39,7 +39,7 @@ def _run_rank(rank: int, case: Case, scratch: Path) -> None:
         plain = _time_steps(scenario, mesh)
         seconds = {"passes": plain["forward"] + plain["backward"], "update": plain["optimizer"]}
         if case.replicas > 1 and not scenario.schedule.differs:
-            overlapped = _time_steps(override(scenario, {"overlap.policy": "dataflow"}), mesh)
+            overlapped = _time_steps(override(scenario, {"overlap.policy": "dataflow", "overlap.buckets": 8}), mesh)
             seconds["buckets"] = overlapped["total"] - plain["total"]
         rows.append({**case._asdict(), "method": method, **seconds})
     if rank == 0:

@@ -26,7 +26,7 @@ class RecordedJob:
         with build_engine(scenario, build_job(scenario, load_task(scenario))) as engine:
             steps = [step.ops for step in engine.steps(1, scenario.schedule.cycle)]
         self._model = build_compute(scenario)
-        self._graphs = [[(step, policy.graph(step)) for step in steps] for policy in (NoOverlap(), Dataflow())]
+        self._graphs = [[(step, policy.graph(step)) for step in steps] for policy in (NoOverlap(), Dataflow(buckets=8))]
         ops = (op for wave in steps[0] for op in wave if isinstance(op, ComputeOp))
         self.pass_seconds = sum(self._model.roofline(op) for op in ops if op.purpose in PASSES)
 

@@ -53,6 +53,8 @@ def build_scenario(run: Any, changes: dict[str, Any]) -> Scenario:
     """Return the plan that is nearest to a run, with further settings."""
     settings = {**_describe_model(run), **_describe_layout(run), **_describe_hardware(run)}
     settings |= json.loads(run.settings) | changes
+    if "overlap" not in settings:
+        settings.setdefault("overlap.policy", "fsdp")  # none of these frameworks has the schedule of `dataflow`
     (scenario,) = build_plan_scenarios("llama3-8b", settings, {}).values()
     return scenario
 

@@ -73,6 +73,7 @@ def build_scenario(record: Record, timing: Mapping[str, Any]) -> Scenario:
             "optimizer": {"name": "adamw", "lr": 1e-3},
             "wire": {"params": "bf16", "activations": "bf16", "activation_grads": "bf16"},
             "compute": {"device": "h100"},
+            "overlap": {"policy": "none"},
             **timing,
         }
     )

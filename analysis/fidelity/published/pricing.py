@@ -58,7 +58,7 @@ def compression_seconds(method: Mapping[str, Any], replicas: int, device: str) -
     settings = {"mesh.replicas": replicas, "mesh.shards": 1, "compute.device": device, "overlap.policy": "none"}
     plans = build_plan_scenarios(
         f"{Path(__file__).with_name('matrix.py')}:Matrix",
-        {**settings, "wire.params": "fp32", "compression.replicas": dict(method)},
+        {**settings, "wire.params": "fp32", "precision.param_dtype": None, "compression.replicas": dict(method)},
         {"compute.codec": ["priced", "free"]},
     )
     priced, free = (plan(scenario).split["compute_seconds"] for scenario in plans.values())

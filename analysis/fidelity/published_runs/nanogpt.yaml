@@ -14,7 +14,7 @@
     mesh.replicas: 8, mesh.shards: 1, overlap.policy: ddp}
   rows:
     - {run: AdamW, milliseconds: 138.61}
-    - {run: Muon, milliseconds: 142.01, settings: {optimizer.name: muon}}
+    - {run: Muon, milliseconds: 142.01, settings: {optimizer.name: muon, optimizer.form: owner}}
     - {run: SOAP, milliseconds: 301.02, not_priced: simdist has no such rule}
     - {run: Distributed Shampoo, milliseconds: 179.31, not_priced: simdist has no such rule}
 
@@ -30,7 +30,7 @@
     workload.context: 1024, mesh.replicas: 8, mesh.shards: 1, overlap.policy: ddp}
   rows:
     - {run: AdamW, milliseconds: 1703.57, settings: {workload.batch: 10, accumulate: 6}}
-    - {run: Muon, milliseconds: 1719.17, settings: {workload.batch: 12, accumulate: 5, optimizer.name: muon}}
+    - {run: Muon, milliseconds: 1719.17, settings: {workload.batch: 12, accumulate: 5, optimizer.name: muon, optimizer.form: owner}}
 
 - table: "Modal, nanoGPT 124M, one batch on 1 to 8 servers"
   software: fused

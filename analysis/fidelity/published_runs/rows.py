@@ -37,7 +37,9 @@ class Run(NamedTuple):
     def scenario(self, scale: float | None = None) -> Scenario:
         """Return the scenario to plan, with the given ``compute.scale``."""
         reached = {} if scale is None else {"compute.scale": scale}
-        (found,) = build_plan_scenarios(self.model, {**self.settings, **reached}, {}).values()
+        # Unless a source describes another schedule, it trained with FSDP.
+        overlap = {} if {"overlap", "overlap.policy"} & self.settings.keys() else {"overlap.policy": "fsdp"}
+        (found,) = build_plan_scenarios(self.model, {**overlap, **self.settings, **reached}, {}).values()
         return found
 
 

@@ -39,5 +39,6 @@ CASES = [Case(*values) for values in product(LAYOUTS, DELAYS_MS, RATES_MBIT)]
 
 
 def sweep() -> Sweep:
-    base = Scenario(workload={"name": "decoder", "corpus": "torch", "batch": 4, **MODEL}, optimizer=METHODS["AdamW"])
+    workload = {"name": "decoder", "corpus": "torch", "batch": 4, **MODEL}
+    base = Scenario(workload=workload, optimizer=METHODS["AdamW"], overlap="none")
     return Sweep(base=base, methods={label: {"optimizer": optimizer} for label, optimizer in METHODS.items()})

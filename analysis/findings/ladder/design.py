@@ -30,7 +30,7 @@ _OUTER = {"name": "sgd", "lr": 0.8, "momentum": 0.6, "nesterov": True}
 _METHODS: dict[str, dict[str, Any]] = {
     "16-bit AdamW": {"optimizer": _ADAMW},
     "1-bit Muon": {
-        "optimizer": {**_MUON, "form": "gather"},
+        "optimizer": _MUON,
         "compression.replicas": {"groups": {"matrix": {"name": "error_feedback", "codec": "sign"}, **_FOUR_BIT_TABLES}},
     },
     "4-bit Orth-Dion": {"optimizer": _ORTH_DION, "compression.replicas": {"groups": _FOUR_BIT_TABLES}},
@@ -66,7 +66,7 @@ def scenario() -> Scenario:
             "wire": {"grads": "bf16"},
             "network": {"topology": "sites", "site_size": 1, "bandwidth": "10Mbit/s", "latency": "500us"},
             "compute": {"device": "cpu-core"},
-            "overlap": {"policy": "dataflow"},
+            "overlap": {"policy": "dataflow", "buckets": 8},
             "evaluation": {"every": 0},
             "engine": {"name": "stacked", "threads": 1},
         }

@@ -17,7 +17,6 @@ from analysis.findings.scaling import design
 from analysis.findings.scaling.train import HERE, append_rows
 from scenarios import scaling as script
 from simdist import Scenario
-from simdist.planner.candidates import build_own_candidate
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import retime_step
@@ -44,11 +43,10 @@ _CLUSTER = {
 def build_scenario(method: str, form: str, sites: int, shards: int) -> Scenario:
     """Return a method of the toy on one replica per site, with the toy's number of sequences per step."""
     layout = SiteLayout(sites=sites, gpus_per_site=shards, link=f"{BANDWIDTHS[0]}Mbit/s,{design.LATENCIES[0]}")
-    settings = {**_CLUSTER, "accumulate": design.GLOBAL_BATCH // (sites * shards)}
+    settings = {**_CLUSTER, "accumulate": design.GLOBAL_BATCH // (sites * shards), "mesh.one_hop": sites == 2}
     [cluster] = build_plan_points(MODEL, settings, {}, layout).values()
     toy = override(override(script.scenario(), script.METHODS[method]), design.FORMS[method][form])
-    scenario = vary_scenario(cluster, carry_settings(toy.to_dict(), cluster, batch_factor=1))
-    return override(scenario, build_own_candidate(scenario, ()).settings)  # the kernels of GPU implementations
+    return vary_scenario(cluster, carry_settings(toy.to_dict(), cluster, batch_factor=1))
 
 
 def plan_steps(scenario: Scenario) -> list[dict[str, Any]]:

@@ -17,12 +17,12 @@ from simdist.errors import InputError
 app = typer.Typer()
 
 
-@app.command(epilog=example("simdist init hsdp", "simdist init --method compression"))
+@app.command(epilog=example("simdist init", "simdist init --method compression"))
 @handle_output
 def init(
     kind: Annotated[
         str | None,
-        typer.Argument(metavar="KIND", help="ddp, fsdp (default), hsdp, model (your own nn.Module), examples or docs."),
+        typer.Argument(metavar="KIND", help="hsdp (default), ddp, fsdp, model (your own nn.Module), examples or docs."),
     ] = None,
     method: Annotated[
         str | None,
@@ -36,7 +36,7 @@ def init(
     from simdist.commands.init_command import init_command, init_method
 
     if method is None:
-        init_command("fsdp" if kind is None else kind)
+        init_command("hsdp" if kind is None else kind)
     elif kind is None:
         init_method(method)
     else:

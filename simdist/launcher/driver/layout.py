@@ -9,7 +9,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.network.builtin_topologies.sites import Sites
-from simdist.runs.site_specs import SERVER_DEFAULTS, SiteSpec
+from simdist.runs.site_specs import DEVICE_COLLECTIVES, SiteSpec
 from simdist.scenario.launch_settings import LaunchSettings, configure_launch
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import FAST_CLUSTER
@@ -58,18 +58,13 @@ class LaunchLayout:
         workers, per_node = layout._count_ranks()
         script = {**section, "workers_per_node": None if per_node == workers else per_node}
         settings = configure_launch(script, workers, {**cluster, **changes})
-        defaults = self._list_defaults(settings) if cluster and "network" not in given else {}
+        defaults = self._list_defaults(settings) if self.has_sites and cluster and "network" not in given else {}
         return override(settings, {key: value for key, value in defaults.items() if key not in cluster | given})
 
     def _list_defaults(self, settings: LaunchSettings) -> dict[str, Any]:
-        """Return the links of the device's servers and, for sites, the other network settings that a plan has."""
-        rate = settings.compute.sheet.links
-        defaults = {"network.server_bandwidth": 8 * rate} if rate else {}
-        if not self.has_sites:
-            return defaults
-
-        cluster = {f"network.{key}": value for key, value in FAST_CLUSTER.items()}
-        return {**cluster, **defaults, **SERVER_DEFAULTS.get(str(settings.compute.device), {})}
+        """Return the network settings of a preset's plan on the same sites."""
+        collectives = DEVICE_COLLECTIVES.get(settings.compute.device, FAST_CLUSTER["collectives"])
+        return {f"network.{key}": value for key, value in (FAST_CLUSTER | {"collectives": collectives}).items()}
 
     def _count_ranks(self) -> tuple[int, int]:
         """Return the number of ranks in all, and in a node."""

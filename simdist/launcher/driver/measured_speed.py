@@ -9,10 +9,11 @@ from simdist.errors import InputError
 from simdist.launcher.driver.folder import LaunchFolder
 from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.protocol import StepRecord
-from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, check_scalable, describe_fast_cluster
+from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, check_scalable
 from simdist.runs.retime.launch_headline import summarize_steps
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import FAST_CLUSTER
 from simdist.settings.units import format_rate
 
 #: The key of ``--measured-on`` that gives the global batch, which a script does not declare.
@@ -83,8 +84,7 @@ def _build_measured_setup(settings: LaunchSettings, measured: MeasuredStep) -> L
             f"--measured-on: got {others[0]}; expected network, compute or overlap settings. For other ranks or "
             "arguments, launch those with --measured first, and pass the printed compute.scale to this launch"
         )
-    cluster = describe_fast_cluster(settings, changes.get("compute.device"))
-    return override(override(settings, {"network": cluster}), changes)
+    return override(override(settings, {"network": FAST_CLUSTER}), changes)
 
 
 def _calibrate_steps(settings: LaunchSettings, measured: MeasuredStep, steps: Sequence[StepRecord]) -> Calibration:

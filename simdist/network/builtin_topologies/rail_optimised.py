@@ -8,7 +8,10 @@ from pydantic import model_validator
 from simdist.errors import warn_caller
 from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
-from simdist.settings.units import Rate, Seconds
+from simdist.settings.units import DerivedRate, Seconds
+
+#: NCCL's bit/s for an H100: 18 links of 20.6 GB/s (v2.30.7, src/graph/topo.h; the line rate is 25 GB/s).
+H100_SERVER_RATE = 18 * 20.6 * 8e9
 
 
 @topologies.register("rail-optimised")
@@ -27,9 +30,8 @@ class RailOptimised(Topology):
     Attributes:
         server_size: number of GPUs per server.
         cards: number of NICs per server, and thus of rails; null means one per GPU.
-        server_bandwidth: bandwidth per direction between a GPU and its server's switch. The default is NCCL's value for
-            an H100: 18 links of 20.6 GB/s (v2.30.7, src/graph/topo.h; the line rate is 25 GB/s). For an A100, NCCL uses
-            12 links of 20 GB/s.
+        server_bandwidth: bandwidth per direction between a GPU and its server's switch. Null uses that of
+            ``compute.device``: PCIe 4 for a custom device, and an H100's for ``cpu-core``.
         server_latency: latency between a GPU and its server's switch. The default is half of the shortest hop in NCCL's
             model (src/graph/tuning.cc).
     """
@@ -38,7 +40,7 @@ class RailOptimised(Topology):
     topology: str = "rail-optimised"
     server_size: PositiveInt = 8
     cards: PositiveInt | None = None
-    server_bandwidth: Rate = 18 * 20.6 * 8e9
+    server_bandwidth: DerivedRate = None
     server_latency: Seconds = 0.3e-6
 
     @model_validator(mode="after")
@@ -84,7 +86,9 @@ class RailOptimised(Topology):
             else:
                 self._join_card(graph, gpu, f"{server}/card{card}", f"rail{card}")
             # NVLink has no packet headers, so cancel the ``mtu`` overhead that is applied to all links.
-            add_link(graph, gpu, server, self.server_bandwidth / self.efficiency, self.server_latency)
+            add_link(
+                graph, gpu, server, (self.server_bandwidth or H100_SERVER_RATE) / self.efficiency, self.server_latency
+            )
         return graph
 
     def _join_card(self, graph: nx.DiGraph[str], gpu: str, card: str, rail: str) -> None:

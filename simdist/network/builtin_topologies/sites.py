@@ -7,9 +7,10 @@ from itertools import groupby, islice
 import networkx as nx
 
 from simdist.errors import InputError
+from simdist.network.builtin_topologies.rail_optimised import H100_SERVER_RATE
 from simdist.network.topology import Topology, add_link, topologies
 from simdist.settings import PositiveInt
-from simdist.settings.units import Rate, Seconds
+from simdist.settings.units import DerivedRate, Rate, Seconds
 
 
 @topologies.register("sites")
@@ -26,8 +27,8 @@ class Sites(Topology):
     Attributes:
         site_size: number of GPUs per site.
         server_size: number of GPUs per server.
-        server_bandwidth: bandwidth per direction between a GPU and its server's switch. The default is an H100's, as in
-            ``rail-optimised``.
+        server_bandwidth: bandwidth per direction between a GPU and its server's switch. Null uses that of
+            ``compute.device``: PCIe 4 for a custom device, and an H100's for ``cpu-core``.
         server_latency: latency between a GPU and its server's switch.
         site_bandwidth: bandwidth per direction between a GPU's NIC and its site's switch.
         site_latency: latency between a GPU's NIC and its site's switch.
@@ -43,7 +44,7 @@ class Sites(Topology):
     topology: str = "sites"
     site_size: PositiveInt = 8
     server_size: PositiveInt = 8
-    server_bandwidth: Rate = 18 * 20.6 * 8e9
+    server_bandwidth: DerivedRate = None
     server_latency: Seconds = 0.3e-6
     site_bandwidth: Rate = 400e9
     site_latency: Seconds = 1e-6
@@ -84,7 +85,9 @@ class Sites(Topology):
         sites = [site for site, _ in self._list_slots(hosts)]
         for site, gpu, (server, _) in zip(sites, self.hosts(hosts), self.servers(hosts), strict=True):
             # NVLink has no packet headers, so cancel the ``mtu`` overhead that is applied to all links.
-            rate = self._get_entry("server_bandwidths", site, self.server_bandwidth) / self.efficiency
+            rate = (
+                self._get_entry("server_bandwidths", site, self.server_bandwidth or H100_SERVER_RATE) / self.efficiency
+            )
             add_link(graph, gpu, server, rate, self.server_latency)
             add_link(graph, gpu, f"site{site}", self.site_bandwidth, self.site_latency)
         for site in dict.fromkeys(sites):

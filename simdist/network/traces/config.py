@@ -36,8 +36,8 @@ class BandwidthTrace(Settings):
         from_first_row: whether times are relative to the first row instead of to zero.
         bin: seconds over which mahimahi packets are averaged into a rate; None means 0.1.
         decimal: decimal separator, ``.`` or ``,``. Needed only if all numbers are ambiguous, such as 20.000.
-        link: name or pattern of the links that follow a file without a ``link`` column, such as ``*wan*`` for the links
-            between sites. None means all links, including those within a site.
+        link: name or pattern of the links that follow a file without a ``link`` column, such as ``site0->wan``, or
+            ``*`` for all. None means the slow links, those of ``network.bandwidth``.
     """
 
     path: AbsolutePath

@@ -46,7 +46,7 @@ class LinkSeries:
     """The piecewise-constant trace values for one link name or pattern.
 
     Attributes:
-        link: the link name or pattern.
+        link: the link name or pattern; None for the slow links.
         absolute: whether values are in bit/s rather than fractions of the nominal bandwidth.
         max_unitless_value: the largest value that had no declared unit and was assumed to be in bit/s.
         times: increasing start times in seconds.
@@ -54,7 +54,7 @@ class LinkSeries:
         last_row_location: file and line of the last row, for error messages.
     """
 
-    link: str
+    link: str | None
     absolute: bool
     max_unitless_value: float = 0.0
     times: list[float] = field(default_factory=list)
@@ -78,11 +78,10 @@ def read_trace_file(trace: BandwidthTrace) -> ParsedTrace:
             or conflicts with the trace settings.
     """
     parsed = _parse(trace, read_table_text(Path(trace.path), "network.trace"))
-    if trace.link is None:
-        return parsed
-    if any(series.link != "*" for series in parsed.series):
+    if trace.link not in (None, "*") and any(series.link not in (None, "*") for series in parsed.series):
         raise InputError(f"network.trace.link: got {trace.link!r}; expected null, because {trace.path} names its links")
-    return parsed._replace(series=[replace(series, link=trace.link) for series in parsed.series])
+    named = (one if one.link not in (None, "*") else replace(one, link=trace.link or one.link) for one in parsed.series)
+    return parsed._replace(series=[*named])
 
 
 @lru_cache(maxsize=1)
@@ -91,7 +90,7 @@ def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
     if trace.format == "iperf3" or (trace.format == "auto" and is_iperf3_output(text[:_HEAD_CHARACTERS])):
         _check_settings(trace, "iperf3")
         starts, goodputs, notes = iperf3.parse_intervals(text, trace.path, trace.period)
-        return ParsedTrace([LinkSeries("*", True, 0.0, starts, goodputs)], trace.period, notes)
+        return ParsedTrace([LinkSeries(None, True, 0.0, starts, goodputs)], trace.period, notes)
     times = mahimahi.parse_bare_times(text) if trace.format in ("auto", "mahimahi") else None
     if times is None:
         is_header = _is_header if trace.format in ("auto", "csv") else None
@@ -104,7 +103,7 @@ def _parse(trace: BandwidthTrace, text: str) -> ParsedTrace:
     rates = mahimahi.compute_binned_rates(
         times, trace.path, mahimahi.DEFAULT_BIN_SECONDS if trace.bin is None else trace.bin
     )
-    return ParsedTrace([LinkSeries("*", True, 0.0, rates.times, rates.rates)], rates.period)
+    return ParsedTrace([LinkSeries(None, True, 0.0, rates.times, rates.rates)], rates.period)
 
 
 def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) -> ParsedTrace:
@@ -117,9 +116,8 @@ def _parse_table(trace: BandwidthTrace, sheet: CsvTable, format: TraceFormat) ->
         comes_up = any(one.values) if trace.period is not None else one.values[-1] > 0
         if not comes_up:
             raise InputError(
-                f"{one.last_row_location}: got a trace that leaves {one.link!r} down permanently; expected a last row "
-                "above zero, "
-                "or network.trace.period and some row above zero"
+                f"{one.last_row_location}: got a trace that leaves {one.link or '*'!r} down permanently; expected a "
+                "last row above zero, or network.trace.period and some row above zero"
             )
     return ParsedTrace(series, trace.period, sheet.notes)
 
@@ -203,13 +201,13 @@ def _group_series(
     assumed = np.zeros_like(values)
     if value.kind == "bandwidth" and value.scale is None:
         assumed = np.where([cell[-1].isalpha() for cell in value_cells], 0.0, values)
-    groups: dict[str, list[int]] = {}
+    groups: dict[str | None, list[int]] = {}
     for index, row in enumerate(sheet.rows):
-        groups.setdefault(row[2] if by_link else "*", []).append(index)
+        groups.setdefault(row[2] if by_link else None, []).append(index)
     series = []
     for link, indices in groups.items():
         rows = np.array(indices)
-        _check_times(sheet, link, indices, times[rows], trace.period)
+        _check_times(sheet, link or "*", indices, times[rows], trace.period)
         absolute, highest, last = value.kind == "bandwidth", float(assumed[rows].max()), sheet.locate_row(indices[-1])
         series.append(LinkSeries(link, absolute, highest, times[rows].tolist(), values[rows].tolist(), last))
     for key, spec, cells in (("unit", value, value_cells), ("time_unit", time, time_cells)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -20,26 +20,43 @@ from simdist.settings.units import format_rate
 _IMPLAUSIBLE = ((1e6, 1 / 100), (1e7, 1 / 1000))
 
 
-def build_trace_variation(trace: BandwidthTrace, links: Sequence[str], bandwidths: Floats) -> Variation:
+def build_trace_variation(
+    trace: BandwidthTrace, links: Sequence[str], bandwidths: Floats, slow: Collection[int] = ()
+) -> Variation:
     """Build the bandwidth variation that replays a trace on links with the given names and nominal bit/s.
+
+    Args:
+        slow: the indices of the links of ``network.bandwidth``, which follow a trace that names no links.
 
     Raises:
         InputError: if the file is missing or malformed, leaves a link down permanently, or has unitless values that are
-            implausible as bit/s.
+            implausible as bit/s, or if it is unknown which links follow it.
     """
-    return _TraceVariation(trace.path, read_trace_file(trace), links, bandwidths)
+    recording = read_trace_file(trace)
+    if not slow and len(set(bandwidths.tolist())) > 1 and any(one.link is None for one in recording.series):
+        raise InputError(
+            "network.trace.link: got null for a network whose links have different rates of their own; expected the "
+            f"name or pattern of the measured links, such as {links[int(bandwidths.argmin())]!r}, or '*' for all"
+        )
+    return _TraceVariation(trace.path, recording, links, bandwidths, slow)
 
 
-def find_replaced_links(trace: BandwidthTrace | None, links: Sequence[str]) -> frozenset[int]:
+def find_replaced_links(trace: BandwidthTrace | None, links: Sequence[str], slow: Collection[int]) -> frozenset[int]:
     """Return the indices of the links whose rates a trace replaces. A trace of factors replaces none."""
     if trace is None:
         return frozenset()
-    patterns = (one.link for one in read_trace_file(trace).series if one.absolute)
-    return frozenset(index for pattern in patterns for index in match_links(pattern, links, trace.path))
+    series = (one for one in read_trace_file(trace).series if one.absolute)
+    return frozenset(index for one in series for index in _match(one, links, slow, trace.path))
+
+
+def _match(series: LinkSeries, links: Sequence[str], slow: Collection[int], path: str) -> list[int]:
+    return sorted(slow or range(len(links))) if series.link is None else match_links(series.link, links, path)
 
 
 class _TraceVariation(Variation):
-    def __init__(self, path: str, recording: ParsedTrace, links: Sequence[str], bandwidths: Floats) -> None:
+    def __init__(
+        self, path: str, recording: ParsedTrace, links: Sequence[str], bandwidths: Floats, slow: Collection[int]
+    ) -> None:
         series, self._period = recording.series, recording.period
         self._series = series
         self._times = sorted({time for one in series for time in one.times})
@@ -48,9 +65,9 @@ class _TraceVariation(Variation):
         self._links: list[list[int]] = []
         # Per series, the divisor that converts values to factors: the nominal bandwidths, or one.
         self._divisors: list[Floats] = []
-        pattern_of: dict[int, str] = {}
+        pattern_of: dict[int, str | None] = {}
         for one in series:
-            matched = match_links(one.link, links, path)
+            matched = _match(one, links, slow, path)
             for link in matched:
                 if link in pattern_of:
                     raise InputError(

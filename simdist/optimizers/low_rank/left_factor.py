@@ -88,18 +88,20 @@ async def compute_left_factor(
     method: LeftFactorName,
     warmup: int,
     exchange: FactorExchange | None = None,
+    timed: LeftFactorName | None = None,
 ) -> Tensor:
     """Return the orthonormal left factor of a Dion update, ``U = orth(M^T V)``, of shape ``[..., matrices, n, r]``.
 
     ``m`` has this worker's rows of the momentum M. V is ``state.basis``, the previous step's right factor. ``method``
     is the QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. ``compressed`` means that replicas
     average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy encoding to this average. With
-    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal.
+    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal. ``timed`` is
+    the algorithm whose cost is recorded, if that is not ``method``.
     """
     step = 0 if method == "householder" else int(state.step)  # Only the randomized methods depend on it.
 
     async def orthonormalize_owned(p: Tensor) -> Tensor:
-        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])
+        cost = left_factor_cost(stack.shape[1], p.shape[-1], timed or method, step, warmup, p.shape[-3])
         await record_compute(_divide_scope(worker, stack, p.shape[-3]), "orth", p.dtype, *cost)
         return skip_placeholder(lambda p: make_left_factor(p, method, worker.seed, step, warmup), p)
 

@@ -54,6 +54,7 @@ from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.zero_padding import mark_nonzero_matrices, pad_batch
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.device_kernels import DeviceKernels, KernelChoice
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
@@ -100,7 +101,7 @@ class LowRankState(NamedTuple):
     step: Tensor
 
 
-class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
+class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
     Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with orthonormal U. If these
@@ -120,7 +121,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         rank_multiple: round the rank from ``rank_fraction`` up to a multiple of this, clamped to the matrix size.
         left_factor: method for orthonormalizing U: ``householder``, or microsoft/dion's ``rcqr`` (randomized Cholesky
             QR) or ``cqr`` (plain Cholesky QR after a warmup). All give the same update up to rounding (see
-            :mod:`simdist.optimizers.low_rank.left_factor`).
+            :mod:`simdist.optimizers.low_rank.left_factor`). ``auto`` computes with ``householder``, and is timed as
+            ``rcqr`` on a GPU, where Householder QR is slow because it goes column by column.
         cqr_warmup: number of initial steps in which ``left_factor: cqr`` uses ``rcqr``.
         left_side: matrix dimension that U runs along on an unsharded mesh: ``columns`` (n), ``rows`` (m), or the
             ``longer`` or ``shorter`` one. Sharded meshes always use ``columns``. Only ``columns`` therefore gives the
@@ -138,11 +140,12 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     keeps_gradient: ClassVar[bool] = False
     # FLOPs: 1 for G + R, 2 for the residual update, 2 for the parameter update.
     operations: ClassVar[float] = 5.0
+    _kernel_choice = KernelChoice("left_factor", cpu="householder", gpu="rcqr")
 
     rank: PositiveInt | None = None
     rank_fraction: PositiveFraction | None = None
     rank_multiple: PositiveInt = 1
-    left_factor: LeftFactorName = "householder"
+    left_factor: Literal["auto", LeftFactorName] = "auto"
     cqr_warmup: NonNegativeInt = 150
     left_side: LeftSide = "columns"
     state_dtype: Literal["same", "bfloat16"] = "same"
@@ -179,10 +182,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
         ranks = {"rank", "rank_fraction"}
         known = ranks & set(given) or any(cls.model_fields[key].default is not None for key in ranks)
-        rank = {} if known else {"rank_fraction": 0.25}
-        # Estimate time for the method used on GPUs, where Householder QR is slow because it goes column by column.
-        left = {} if "left_factor" in given else {"left_factor": "rcqr"}
-        return super().to_plan(given) | rank | left
+        return super().to_plan(given) | ({} if known else {"rank_fraction": 0.25})
 
     @abstractmethod
     def plan(self) -> LowRankVariant:
@@ -443,7 +443,15 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         if compressed and self.encodes_factors:
             exchange = FactorExchange(self, stack, worker, int(state.step), self.get_rank(state))
         u = await compute_left_factor(
-            stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup, exchange
+            stack,
+            accumulated,
+            state,
+            compressed,
+            worker,
+            self._computed_kernel,
+            self.cqr_warmup,
+            exchange,
+            self._timed_kernel,
         )
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)

@@ -44,7 +44,7 @@ class LowRankRule(Protocol):
     """The part of :class:`~.power_iteration.LowRankOptimizer` that determines a step's requests."""
 
     @property
-    def left_factor(self) -> LeftFactorName: ...
+    def _timed_kernel(self) -> LeftFactorName: ...
     @property
     def cqr_warmup(self) -> int: ...
     @property
@@ -89,7 +89,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     p = await average(x.mT @ basis, worker.mesh.shards, "P")
     # Dividing the tall products by rows costs as much as dividing them by matrices.
     owned = -(-stack.count // tensor.size)
-    cost = left_factor_cost(stack.shape[1], rank, rule.left_factor, step, rule.cqr_warmup, owned)
+    cost = left_factor_cost(stack.shape[1], rank, rule._timed_kernel, step, rule.cqr_warmup, owned)
     await record_compute(worker, "orth", x.dtype, *cost)
     await _simulate_left_factor(rule, p, step, slices)
     await record_compute(worker, "W", dtype, matmul)
@@ -112,10 +112,10 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
 async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: StackAxis) -> None:
     """Issue the collectives that orthonormalize ``p`` [matrices, n/T, r]. Each small factorization has one owner."""
     count, rows, rank = p.shape
-    if rule.left_factor == "householder" or rows * tensor.axis.size <= rank:
+    if rule._timed_kernel == "householder" or rows * tensor.axis.size <= rank:
         await tensor.return_from_owners(await tensor.send_to_owners(p, "P"), "P")
         return
-    sketches = rule.left_factor == "rcqr" or step < rule.cqr_warmup
+    sketches = rule._timed_kernel == "rcqr" or step < rule.cqr_warmup
     heights = {"sketch": sketch_rows(rank), "gram": rank} if sketches else {"gram": rank}
     for part, height in heights.items():
         terms = to_statistic_dtype(p.new_empty(count, height, rank), like=p)

@@ -247,7 +247,6 @@ class Comparison:
             run on several sizes of the mesh. The comparisons of a series share their target and their labels.
         link_map: the times at any bandwidth and latency, if they were simulated.
         link_obstacle: why they could not be.
-        bucket_caveat: a sentence on a fixed number of buckets that slows a method down; empty if none does.
         source: the runs' folders in a suggested command. Pages, which get shared, keep the placeholder.
         time_limit: the seconds within which losses are compared by bandwidth, if the user has set them.
         at_size: the plans of the sweep's ``at_size``; see :func:`simdist.reports.compare.second_size.find_second_size`.
@@ -275,7 +274,6 @@ class Comparison:
     by_workers: Mapping[str, Mapping[int, Comparison]] = field(default_factory=dict)
     link_map: LinkMap | None = None
     link_obstacle: str = ""
-    bucket_caveat: str = ""
     source: str = "RUNS"
     shared: InitVar[ComparisonData | None] = None
     time_limit: float | None = None

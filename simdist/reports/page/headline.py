@@ -106,7 +106,6 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     statements = list_preconditions(comparison)
     alignment = [*filter(None, [comparison.alignment])]
     scale = describe_scale(comparison)
-    buckets = [*filter(None, [comparison.bucket_caveat])]
     changes = describe_changed_winners(comparison)
     untested = describe_untested(comparison)
     holding = describe_holding_winners(comparison)
@@ -128,7 +127,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     for fastest, name, _ in rows:
         if (margin := comparison.measure_margin(fastest)) and margin.challenger:
             details.append(f"From {fastest.span}, {name} is {margin.describe()}.")
-    return Conclusion(statements, rows, [*scale, *buckets, *notes[:_MAX_CAVEATS]], details)
+    return Conclusion(statements, rows, [*scale, *notes[:_MAX_CAVEATS]], details)
 
 
 def state_conclusion(comparison: Comparison, with_details: bool = True) -> str:

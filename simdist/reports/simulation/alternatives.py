@@ -26,7 +26,6 @@ from simdist.storage.labels import quote_label
 from simdist.storage.run_reader import Run, StepColumns
 from simdist.timing.compute.uncertainty import find_compute_range
 from simdist.timing.overlap import NoOverlap
-from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW
 
 #: One-way latency in seconds of a long-distance link, such as one across a continent.
 LONG_LATENCY = 0.03
@@ -49,9 +48,7 @@ class _Variation(NamedTuple):
 
     def build_changes(self, settings: Conditions, launched: bool) -> dict[str, Any]:
         value = self.choose(settings, launched)
-        if value is None:
-            return {}
-        return dict(AUTO_DATAFLOW) if value == AUTO_DATAFLOW.get(self.key) else {self.key: value}
+        return {} if value is None else {self.key: value}
 
 
 def list_alternatives(comparison: Comparison) -> list[Alternative]:

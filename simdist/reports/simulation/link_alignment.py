@@ -22,8 +22,7 @@ from simdist.storage.grouping import select_method_settings
 from simdist.storage.labels import join_labels
 from simdist.storage.run_reader import Run
 from simdist.timing.overlap import FSDP, Dataflow, NoOverlap, Overlap
-from simdist.timing.overlap.bucket_choice import AUTO_DATAFLOW, chooses_buckets
-from simdist.timing.overlap.dataflow import AUTO
+from simdist.timing.overlap.bucket_choice import chooses_buckets
 
 #: Overrides of timing settings, by run.
 Changes: TypeAlias = "Mapping[Run, Mapping[str, Any]]"
@@ -102,8 +101,8 @@ def _match_overlap(runs: Sequence[Run], simulator: RunSimulator) -> dict[Run, di
     if {*achieved.values()} >= {False, True} and not best.overlaps_updates:
         # An earlier release recorded no dependencies, so its runs may gain nothing.
         late = (run for run in scenarios if achieved[run] is False)
-        if any(simulator.measure_link_use(run, AUTO_DATAFLOW).overlaps for run in late):
-            best = Dataflow(buckets=AUTO)
+        if any(simulator.measure_link_use(run, {"overlap": Dataflow()}).overlaps for run in late):
+            best = Dataflow()
     keys = {"policy", *(key for one in (best, *policies.values()) for key in one.model_dump(exclude_defaults=True))}
     changes = {}
     for run, policy in policies.items():

@@ -22,13 +22,12 @@ import numpy as np
 
 from simdist.communication.algorithms import Moves, Phase, Plan, collectives_named
 from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.network.bottleneck_links import find_links, list_main_rates, scale_rates
+from simdist.network.bottleneck_links import list_main_rates
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
-from simdist.network.topology import Topology
-from simdist.network.traces.replay import find_replaced_links
+from simdist.network.topology import Topology, find_links, scale_rates
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.recording import WORK_BUDGET, RecordedSteps, Replay, Sample
@@ -184,7 +183,7 @@ class _Search:
         self._all_links = frozenset(range(len(self._network.links)))
         self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
         self._indices: dict[str, frozenset[int]] = {}
-        self._traced = find_replaced_links(self._topology.trace, self._network.links)
+        self._traced = self._network.traced_links
         self._sizes: dict[frozenset[int], Counter[tuple[str, str, str]]] = {}
         self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
         self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])

@@ -15,8 +15,6 @@ from simdist.timing.overlap.dataflow import AUTO, MAX_AUTO_BUCKETS, Dataflow, co
 from simdist.timing.overlap.policy import Overlap
 
 BUCKETS_KEY = "overlap.buckets"
-#: The overrides with which a method overlaps the most.
-AUTO_DATAFLOW = {"overlap.policy": Dataflow().policy, BUCKETS_KEY: AUTO}
 _CANDIDATES = (1, 2, 4, MAX_AUTO_BUCKETS)
 #: More buckets need more memory, so they must save more than the rounding error of a step.
 _MIN_SAVING = 1e-9

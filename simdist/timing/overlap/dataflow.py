@@ -56,7 +56,7 @@ class Dataflow(FSDP):
     The FSDP units form buckets in the order of the backward pass. Once a bucket's gradients are reduced over the
     shards, it is compressed and exchanged during the rest of that pass. Its messages leave together unless one depends
     on another: AdamW needs one exchange, and Orth-Dion two. ``simdist.optim`` runs this schedule with the argument
-    ``buckets``.
+    ``buckets``. It is the default. A schedule whose results depend on arrival order gets ``none`` in its place.
 
     Whatever needs all gradients at once postpones the updates, and with them an optimizer's low-rank factors, until
     the backward pass has ended: ``clip_grad_norm``, SAM, robust aggregation, a gradient hook or an adaptive rank.
@@ -77,7 +77,7 @@ class Dataflow(FSDP):
     overlaps_updates: ClassVar[bool] = True
 
     policy: str = "dataflow"
-    buckets: PositiveInt | Literal["auto"] = 8
+    buckets: PositiveInt | Literal["auto"] = AUTO
     in_turn: bool = True
     communicators: PositiveInt | None = 2
 

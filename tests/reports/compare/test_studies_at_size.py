@@ -33,8 +33,8 @@ def build_cluster(sites=2, **settings):
 def replace_plans(monkeypatch):
     """Give every method one second per step, and keep its overrides as its chosen settings. Draw no figure."""
 
-    def compare_plans(cluster, methods, multipliers, given, tokens, aliases=None, keep_forms=False, **_):
-        assert keep_forms == (aliases is not None)
+    def compare_plans(cluster, methods, multipliers, given, tokens, aliases=None, frees_sharding=False, **_):
+        assert frees_sharding == (aliases is not None)
         choices = {
             label: Choice((aliases or {}).get(label, label), {1e8: 1.0, 1e10: 1.0}, 1, settings=settings)
             for label, settings in methods.items()

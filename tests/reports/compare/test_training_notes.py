@@ -15,6 +15,7 @@ BASE = {
     "steps": 2,
     "workload": {"name": "byte_gpt", "width": 32, "depth": 1, "heads": 2, "context": 4, "validation_batches": 1},
     "mesh": {"shards": 2},
+    "overlap": "none",
     "optimizer": {"name": "adamw", "lr": 0.01},
 }
 LOW_RANK = {"name": "orth_dion", "lr": 0.02, "rank": 2}

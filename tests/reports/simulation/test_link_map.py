@@ -101,14 +101,12 @@ def test_the_long_latency_has_its_own_buckets(runs, comparison):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("is_link", [True, False])
 @pytest.mark.parametrize("fixed", [{"overlap.buckets": 8}, {}])
-def test_a_fixed_number_of_buckets_stays_and_gets_a_caveat(runs, folder, tmp_path, is_link, fixed):
+def test_a_fixed_number_of_buckets_stays(runs, folder, tmp_path, is_link, fixed):
     sites = SiteOptions(link="100Mbit/s,30ms" if is_link else None)
     grid = {} if is_link else {key: [value] for key, value in {"network.latency": "15ms", **fixed}.items()}
     shown = build_comparison(prepare_report_runs([folder], tmp_path, sites, fixed, grid, print), TARGET, retime=grid)
     for label, curve in shown.time_curves.items():
         assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03, [8] if fixed else [1, 2, 3]), rel=2e-3)
-    caveats = [caveat for caveat in build_conclusion(shown).caveats if "overlap.buckets=auto" in caveat]
-    assert ["Orth-Dion" in caveat for caveat in caveats] == [True] * bool(fixed)
 
 
 @pytest.mark.slow

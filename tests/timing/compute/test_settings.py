@@ -19,7 +19,7 @@ from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.network import RailOptimised
+from simdist.network.builtin_topologies.rail_optimised import H100_SERVER_RATE
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
@@ -150,7 +150,7 @@ def test_seconds_on_an_h100_by_hand() -> None:
 def test_what_passes_lose_beside_collectives(scenario: str) -> None:
     """By default the device's share, at the rate of its links: those of a simulated server."""
     gpu, core = (build_compute(load_scenario(scenario, [f"compute.device={name}"])) for name in ("h100", "cpu-core"))
-    assert (gpu.contention, gpu.links) == (0.6, RailOptimised().server_bandwidth / 8)
+    assert (gpu.contention, gpu.links) == (0.6, H100_SERVER_RATE / 8)
     assert core.contention == 0
     own = build_compute(load_scenario(scenario, ["compute.device=h100", "compute.contention=0"]))
     assert own.contention == 0
