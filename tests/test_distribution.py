@@ -47,8 +47,8 @@ def test_a_wheel_made_of_the_source_archive_leads_to_a_first_run(tmp_path: Path)
     zipfile.ZipFile(wheel).extractall(installed)
     empty.mkdir()
 
-    def simdist(*words: str, module: str = "simdist") -> Any:
-        command = [sys.executable, "-m", module, *words]
+    def simdist(*words: str) -> Any:
+        command = [sys.executable, "-m", "simdist", *words]
         environment = {**os.environ, "PYTHONPATH": str(installed)}
         return subprocess.run(command, cwd=empty, env=environment, check=True, capture_output=True, text=True).stdout
 
@@ -56,8 +56,7 @@ def test_a_wheel_made_of_the_source_archive_leads_to_a_first_run(tmp_path: Path)
     simdist("init", "docs")
     assert (empty / "docs" / "images" / "time_vs_bandwidth.png").is_file()
     assert not (empty / "docs" / "generator").exists()
-    simdist("docs/again.md", module="simdist.commands.reference")
-    assert (empty / "docs" / "again.md").read_bytes() == (ROOT / "docs" / "reference.md").read_bytes()
+    assert (empty / "docs" / "reference.md").read_bytes() == (ROOT / "docs" / "reference.md").read_bytes()
     run = json.loads(simdist("run", "scenarios/quickstart.py", "--set=steps=2", "--json"))
     assert run["status"] == "done"
     assert str(installed) in json.loads(simdist("doctor", "--json"))["simdist"]

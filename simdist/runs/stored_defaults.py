@@ -44,7 +44,7 @@ class StoredDefaults:
         stored = self._runs.get(name) or max(
             self._runs.values(), key=lambda run: sum(run.get(key) == value for key, value in settings.items())
         )
-        explicit = {*given, *(["overlap.policy"] if "policy" in scenario.overlap.model_fields_set else [])}
+        explicit = {*given, *(["overlap.policy"] if scenario.overlap.model_fields_set else [])}
         former = find_former_defaults(stored, settings, get_server_rate(scenario.compute))
         overrides = {key: value for key, value in former.items() if key not in explicit}
         self._kept |= overrides

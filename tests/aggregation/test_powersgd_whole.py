@@ -75,7 +75,6 @@ def test_a_run_equals_its_plan_and_retimes(tmp_path):
 @pytest.mark.parametrize(("method", "shards", "noted"), [(SHARD, 4, True), (SHARD, 1, False), (WHOLE, 4, False)])
 def test_the_released_form_is_the_default_and_gets_a_note(method, shards, noted):
     scenario = Scenario.from_dict({**BASE.to_dict(), "compression": {"replicas": method}})
-    assert ("matrices" in scenario.to_dict()["compression"]["replicas"]) == (method is WHOLE)
     assert any("matrices=whole" in note for note in plan(override(scenario, {"mesh.shards": shards})).notes) == noted
 
 

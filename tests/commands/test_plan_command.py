@@ -281,15 +281,15 @@ def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> 
     # losses are computed in single precision either way
     assert 1.2 * found[0] < _passing(wide.peak()) < 2 * found[0]
     assert _passing(two.peak()) == pytest.approx(2 * found[0], rel=1e-2)
-    # a code is no number format to work in
-    assert resolve_compute_dtype(point("gpt2-124m", **{"wire.params": "qsdp"})) == torch.float32
+    # A codec leaves the passes alone.
+    assert resolve_compute_dtype(point("gpt2-124m", **{"wire.params": "qsdp"})) == torch.bfloat16
 
 
 def _passing(moment: MemorySnapshot) -> float:
     return moment.activations + moment.working
 
 
-WIDER: list[tuple[str, Any]] = [("wire.params", "fp32"), ("workload.batch", 2)]
+WIDER: list[tuple[str, Any]] = [("precision.param_dtype", "float32"), ("workload.batch", 2)]
 
 
 @pytest.mark.slow

@@ -110,7 +110,7 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     assert "networkx" in every, "this looks at the right process"
     methods = [pair for registry in (optimizers, schedules, compressions) for pair in registry.items()]
     imported = {name for name, method in methods if method.__module__ in every}
-    assert imported == {"adamw", "sgd", "every_step", "median", "trimmed_mean", "mean_around_median"}
+    assert imported == {"adamw", "sgd", "lion", "every_step", "median", "trimmed_mean", "mean_around_median"}
     assert {name for name, workload in workloads.items() if workload.__module__ in every} == {"teacher"}
     assert {name for name, codec in codecs.items() if codec.__module__ in every} == {"fp32", "bf16", "fp16", "fp64"}
     every = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"))

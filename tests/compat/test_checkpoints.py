@@ -11,8 +11,7 @@ import simdist
 from simdist import Scenario
 from simdist.engines.checkpoint_state import SavedBlock
 from simdist.errors import InputError
-from simdist.runs.resume import resume, resume_locked
-from simdist.runs.sweep.runner import diff_saved_scenario
+from simdist.runs.resume import resume, start_or_resume
 from simdist.storage.checkpoints import PADDED_FORMAT
 from simdist.storage.run_reader import read_run
 from simdist.timing.lockstep_clock import LockstepClock
@@ -192,9 +191,9 @@ def test_resume_says_if_the_timing_model_has_changed_the_completed_steps(release
 def test_repeated_job_resumes_with_the_settings_that_the_user_wrote(tmp_path):
     run = copy_run("9063c07c/orth_dion-fsdp", tmp_path)
     scenario = Scenario.from_dict(BASE | CASES["orth_dion-fsdp"])
-    assert not diff_saved_scenario(run, scenario.to_dict())
-    resume_locked(run, scenario, progress=False)
+    assert start_or_resume(scenario, run, progress=False)
     assert_original_losses(run)
+    assert not start_or_resume(scenario, run, progress=False)  # now in the current format
 
 
 @pytest.mark.parametrize("key", ["now", "lag"])

@@ -15,6 +15,7 @@ from simdist.files.yaml_io import parse_yaml
 from simdist.reports.compare.comparison import compare
 from simdist.reports.page.headline import state_conclusion
 from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
+from simdist.timing.overlap import Dataflow
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,
@@ -75,10 +76,15 @@ def expect_warning(release):
     )
 
 
-def list_changed_defaults(release):
+def list_changed_defaults(release, kind="run"):
     """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
-    wire = {"wire.params", "wire.grads", "wire.statistics"} if release == "b096ffa" else set()
-    return wire | ({"compute.software"} if FORMATS[release] < 4 else set())
+    changed = {"evaluation.every"}
+    if kind != "events":  # which trains with SGD and cannot overlap
+        changed |= {"optimizer.auxiliary.lr", "optimizer.left_factor"}
+        changed |= {f"overlap.{key}" for key in Dataflow.model_fields}
+    if release == "b096ffa":
+        changed |= {"wire.params", "wire.grads", "wire.statistics", *["wire.factors"] * (kind == "events")}
+    return changed | ({"compute.software"} if FORMATS[release] < 4 else set())
 
 
 def snapshot(folder, pattern="*"):
@@ -137,6 +143,10 @@ def assert_same_timing(folder, stored):
 @since_ninth_release
 @pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED, *CLUSTER_RUNS])
 def test_retiming_repeats_the_stored_times(cli, kind):
+    if kind == "traced":  # whose trace replaces the bandwidth
+        cli("retime traced --over=network.speed=1,2 --out=new")
+        assert_same_timing(Path("new/speed=1"), Path(kind))
+        return
     cli(f"retime {kind} --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
     assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
     if kind in ("run", *RETIMED):
@@ -273,12 +283,13 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 @each_release
 @pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|9063c07c)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
-def test_new_defaults_are_not_differences(cli, release, kind):
+def test_only_changed_defaults_are_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
     result = cli(f"compare {kind} new_{kind}")
-    assert result["settings"].keys() == list_changed_defaults(release)
+    assert result["settings"].keys() == list_changed_defaults(release, kind)
     assert result["numerics_revisions"] == [REVISIONS[release], NUMERICS_REVISION]
-    assert bool(result["notices"]) == (REVISIONS[release] != NUMERICS_REVISION and kind != "plan")
+    is_noted = any("numerics revisions" in notice for notice in result["notices"])
+    assert is_noted == (REVISIONS[release] != NUMERICS_REVISION and kind != "plan")
 
 
 @pytest.mark.sample(1)
@@ -323,6 +334,20 @@ def test_repeat_and_extend_sweep(cli, release, source):
         assert ("numerics revisions" in text) == (REVISIONS[release] != NUMERICS_REVISION)
     with expect_warning(release):
         assert len(simdist.load("sweep").methods) == 1
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:])
+def test_a_repeated_sweep_gives_new_runs_the_stored_defaults_unless_they_are_given(cli, call):
+    command = ["sweep", "tiny.yaml", "--out=sweep", "--over=seed=0,1,2"]
+    for _ in range(2):  # the second time, the folder also has a run of this release
+        status, printed, errors = call(*command)
+        assert (status, (printed + errors).count("continues with its stored")) == (0, 1)
+    old, new = (simdist.load(f"sweep/seed={seed}").scenario for seed in (0, 2))
+    assert new.to_dict() == old.to_dict() | {"seed": 2}
+    assert (new.overlap.policy, new.optimizer.auxiliary.lr, new.evaluation.every) == ("none", 0.001, 0)
+    status, _, errors = call(*command, "--set=overlap.policy=dataflow")
+    assert status == 2
+    assert "overlap.policy 'none', now 'dataflow'" in errors
 
 
 @pytest.mark.sample(1)

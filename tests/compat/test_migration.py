@@ -17,6 +17,7 @@ from simdist.scenario.loading import load, read_data
 from simdist.scenario.validation_errors import validate_settings
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.migration.added_keys import add_missing_keys, adopt_added_keys
+from simdist.storage.migration.changed_defaults import find_former_defaults
 from simdist.storage.migration.records import infer_timing_revision, upgrade_environment
 from simdist.storage.migration.settings import infer_settings_format, upgrade_settings
 from simdist.storage.run_reader import find_runs
@@ -252,3 +253,28 @@ def test_sweep_finds_its_runs_under_other_folder_names(tmp_path):
 def test_an_auxiliary_adamw_under_another_name_stays_adamw(stored, expected):
     settings = {"format_version": 7, "schedule": {"outer": {"auxiliary": stored}}}
     assert upgrade_settings(settings)["schedule"]["outer"]["auxiliary"]["name"] == expected
+
+
+@pytest.mark.parametrize(
+    ("base", "added"),
+    [
+        ({"name": "sgd"}, {}),
+        ({"name": "dion", "rank": 2}, {"left_factor": "householder", "auxiliary": {"lr": 0.001}}),
+        (
+            {"name": "muon", "form": "gather", "auxiliary": {"eps": 0.1}},
+            {"ns_dtype": "same", "auxiliary": {"eps": 0.1, "lr": 0.001}},
+        ),
+    ],
+)
+def test_the_base_of_sam_keeps_its_former_defaults_and_gets_no_others(base, added):
+    stored = {"format_version": 7, "optimizer": {"name": "sam", "base": base}}
+    assert upgrade_settings(stored)["optimizer"]["base"] == base | added
+    former = flatten_config({"optimizer": {"base": base | added}})
+    given = flatten_config({"optimizer": {"base": base}})
+    assert given | find_former_defaults(former, given, 1e9) == former
+
+
+@pytest.mark.parametrize(("link", "expected"), [({}, "*"), ({"link": None}, "*"), ({"link": "*wan*"}, "*wan*")])
+def test_a_stored_trace_keeps_its_links(link, expected):
+    stored = {"format_version": 7, "network": {"trace": {"path": "trace.csv", **link}}}
+    assert upgrade_settings(stored)["network"]["trace"]["link"] == expected

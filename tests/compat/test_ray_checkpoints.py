@@ -33,8 +33,9 @@ def assert_resumes_to_the_uninterrupted_results(folder, settings):
     stored = simdist.load(folder).steps
     files = read_files(folder / CHECKPOINT)
     run = simdist.resume(folder, settings=settings, progress=False)
-    # Steps that were trained again would have new wall times.
-    assert run.steps[stored.columns][: len(stored)].equals(stored)
+    # Steps that were trained again would have new wall times. Simulated times follow the current timing model.
+    kept = stored.filter(regex="^(step|.*loss|.*bytes.*|wall_seconds)$")
+    assert run.steps[kept.columns][: len(stored)].equals(kept)
     assert read_files(folder / CHECKPOINT) == files
     # The run is in float64, and a lost residual changes its losses only slightly.
     assert list(run.steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)

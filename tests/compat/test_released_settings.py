@@ -19,6 +19,7 @@ from tests.compat.settings_snapshot import REQUIRED, take_snapshot
 
 RELEASED = json.loads((locate_fixtures(RELEASES[-1]) / "settings.json").read_text())
 REMOVED_KEYS = {"fit", "ideal_owners"}
+CHANGED_DEFAULTS = {"auxiliary", "buckets", "every", "form", "left_factor", "ns_dtype", "server_bandwidth"}
 BASE = {
     "steps": 1,
     "workload": {"name": "teacher"},
@@ -40,15 +41,17 @@ def test_nothing_is_removed(current, part):
             assert set(values) <= set(current[part][key]), key
 
 
-def test_defaults_are_unchanged_and_new_keys_are_optional(current):
+def test_only_the_listed_defaults_have_changed_and_new_keys_are_optional(current):
+    changed = set()
     for path, released in RELEASED["defaults"].items():
         defaults = current["defaults"][path]
         assert released.keys() - defaults.keys() <= REMOVED_KEYS, path
         for key, default in defaults.items():
             if key not in released:
                 assert default != REQUIRED, (path, key)
-            elif released[key] != REQUIRED:
-                assert default == released[key], (path, key)
+            elif released[key] not in (REQUIRED, default):
+                changed.add(key)
+    assert changed == CHANGED_DEFAULTS
 
 
 def test_unnamed_optimizer_time_covers_everything_outside_the_passes(tmp_path):

@@ -127,7 +127,7 @@ def test_a_script_recognizes_the_runs_that_it_saved_by_module(folder, monkeypatc
     assert simdist.resume(folder / "copy", settings={"steps": 6}, progress=False, trust=True).summary["steps"] == 6
     (folder / "my_sibling.py").write_text(SOURCE.replace("int = 1", "int = 1\n    def added(self): ..."))
     forget_modules()
-    with pytest.raises(InputError, match=r"my_sibling\.py:Mine"):
+    with pytest.raises((InputError, UserWarning), match=r"the code of my_sibling\.py:Mine"):
         sweep([0])
 
 

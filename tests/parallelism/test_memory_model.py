@@ -47,6 +47,7 @@ def planned(name: str, dtype: torch.dtype, reshard: int | None = None) -> PeakMe
         "mesh.shards": SHARDS,
         "mesh.reshard_after_forward": reshard,
         "wire.params": native(dtype),
+        "precision.param_dtype": str(dtype).removeprefix("torch."),
         "precision.output_dtype": None,
         "compute.software": "eager",  # the tracked step calls PyTorch's own cross-entropy
         "workload.units": MODELS[name],

@@ -147,6 +147,7 @@ def test_a_smaller_mesh_gets_a_size_that_divides_it():
 @pytest.mark.slow
 def test_a_plan_suggests_it_if_hsdp_does_not_fit():
     settings = {"mesh.shards": 32, "network.bandwidth": "10Gbit/s", "compute.memory": "66GB"}
+    settings["compute.software"] = "fused"
     assert find_remedy(simdist.plan("llama3-8b", settings)).settings == {KEY: 8}
 
 

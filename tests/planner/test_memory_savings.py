@@ -27,7 +27,7 @@ def plan_sites(settings, sites=2, link="1Gbit/s,1ms", model="gpt2-124m"):
 
 
 def test_a_chunked_loss_holds_one_chunk_of_the_logits_and_of_their_gradient():
-    settings = WIDE_HEAD | {"workload.batch": 16}
+    settings = WIDE_HEAD | {"workload.batch": 16, "compute.software": "fused"}
     whole, halves, quarters = (plan_sites(settings | {"compute.loss_chunks": count}) for count in (1, 2, 4))
     logits = 16 * 1024 * 32768 * 2
     assert halves.memory.in_use() - quarters.memory.in_use() == 2 * (logits / 2 - logits / 4)

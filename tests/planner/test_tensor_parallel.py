@@ -58,8 +58,7 @@ def test_tensor_groups_are_adjacent_workers():
     }
 
 
-def test_saved_scenarios_name_the_settings_only_if_they_are_used():
-    assert not {"tensor", "sequence_parallel"} & BASE.to_dict()["mesh"].keys()
+def test_saved_scenarios_keep_the_settings():
     split = override(BASE, {"mesh.tensor": 2, "mesh.sequence_parallel": False})
     assert Scenario.from_dict(split.to_dict()) == split
 

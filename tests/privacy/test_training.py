@@ -93,7 +93,7 @@ def test_without_clipping_and_noise_it_is_ordinary_training(train):
     assert private.steps.train_loss.tolist() == pytest.approx(ordinary.steps.train_loss.tolist())
     assert private.summary["ledger_sha256"] == ordinary.summary["ledger_sha256"]
     assert "privacy" not in ordinary.summary
-    assert "privacy" not in ordinary.scenario.to_dict()
+    assert ordinary.scenario.privacy is None
 
 
 def test_an_empty_batch_gives_noise_alone():

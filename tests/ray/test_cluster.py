@@ -151,7 +151,7 @@ def test_nodes_import_the_uploaded_simdist(project: Path, address: str) -> None:
     (project / "results").symlink_to(project.parent)
     connect(address, 1)
     try:
-        found = ray.get(ray.remote(lambda: __import__("simdist.storage.atomic").results.io.atomic.__file__).remote())
+        found = ray.get(ray.remote(lambda: __import__("simdist.storage.atomic").storage.atomic.__file__).remote())
         assert "/runtime_resources/py_modules_files/" in found
     finally:
         disconnect()

@@ -1,5 +1,6 @@
 """``overlap.buckets: auto`` takes the fastest number, and runs, retimings, plans and real jobs all take the same."""
 
+import json
 import random
 
 import pytest
@@ -177,6 +178,6 @@ def test_plans_on_slow_links_use_auto_and_keep_the_number_of_an_earlier_release(
     assert call(*command, "--out", tmp_path / "plans", "--set=overlap.buckets=1")[0] == 0
     assert call(*command, "--out", tmp_path / "plans")[0] == 2
     for file in tmp_path.glob("plans/*/environment.json"):
-        file.write_text(file.read_text().replace(f'"{simdist.__version__}"', '"0.9.0"'))
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"format_version": 7}))
     status, text, _ = call(*command, "--out", tmp_path / "plans")
     assert (status, "overlap.buckets=1" in text) == (0, True)

@@ -49,8 +49,9 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
             timing settings (:mod:`simdist.files.import_trust`).
     """
     file = run / "scenario.yaml"
+    environment = read_json(run / "environment.json", Environment)  # first, because it rejects a newer format
     data = read_yaml(file)
-    if is_scenario_edited(run, read_json(run / "environment.json", Environment)):
+    if is_scenario_edited(run, environment):
         raise InputError(
             f"{file} was changed after the run (it does not match scenario_sha256 in environment.json), so it no "
             "longer describes the recorded steps; expected the file as the run wrote it. Restore it and change "

@@ -66,9 +66,19 @@ _BY_SECTION: dict[str, dict[str, Any]] = {
         "speed initial_window window wan_window parallel_connections exact_chunks host_bandwidth_per_worker "
         "host_bandwidth_shared"
     ),
-    "trace": {**_nulls("link unit time_unit bin decimal"), "format": "auto", "from_first_row": False},
+    "trace": {**_nulls("unit time_unit bin decimal"), "format": "auto", "from_first_row": False},
     "precision": _nulls("matmul"),
     "wire": _nulls("outer activations activation_grads"),
+}
+
+_LOW_RANK = "ada_orth_dion adadion_v1 adadion_v2 adadion_v3 dion orth_dion"
+_NEWTON_SCHULZ = "dion2 dion3 ef21_muon muon muon_bp normuon"
+#: SAM stores only the settings that its ``base`` was given. These are the defaults that have changed.
+_BY_SAM_BASE: dict[str, dict[str, Any]] = {
+    _LOW_RANK: {"left_factor": "householder"},
+    _NEWTON_SCHULZ: {"ns_dtype": "same"},
+    f"{_NEWTON_SCHULZ} numuon swan": {"form": "owner"},
+    f"{_LOW_RANK} {_NEWTON_SCHULZ} grouped_adamw numuon swan": {"auxiliary": {"lr": 0.001}},
 }
 
 #: By the key under which a section is stored, and the names that select its class.
@@ -102,19 +112,20 @@ _BY_CLASS: dict[str, dict[str, dict[str, Any]]] = {
         "rail-optimised": _nulls("cards"),
         "sites": _nulls("site_sizes bandwidths uploads latencies server_bandwidths"),
     },
+    "base": _BY_SAM_BASE,
     "overlap": {"dataflow": {"in_turn": True, "communicators": 2}},
     "stragglers": {"trace": _nulls("decimal")},
 }
 
 #: By the names of optimizers and compressors, which are stored under many keys and within each other.
 _BY_METHOD: dict[str, dict[str, Any]] = {
-    "ada_orth_dion adadion_v1 adadion_v2 adadion_v3 dion orth_dion": {
+    _LOW_RANK: {
         "left_side": "columns",
         "factor_codec": None,
         "factor_feedback": True,
     },
     "orth_dion": {"form": "paper"},
-    "dion2 dion3 ef21_muon muon muon_bp normuon": {"symmetric_kernels": False},
+    _NEWTON_SCHULZ: {"symmetric_kernels": False},
     "onebit_adam": {"bias_correction": True},
     "demo sparseloco": {"pool_blocks": True},
     "powersgd": {"matrices": "shard"},
@@ -126,6 +137,7 @@ _NESTING = ("optimizer", "schedule", "compression", "network", "compute")
 _ANY_SECTION = {
     key: value
     for table in (_BY_SECTION, _BY_METHOD, *_BY_CLASS.values())
+    if table is not _BY_SAM_BASE
     for added in table.values()
     for key, value in added.items()
 }

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from packaging.version import Version
+from simdist.storage.migration.records import FIRST_FORMAT_KEY
 
-_FIRST_WITH_CURRENT_DEFAULTS = Version("0.10.0")
-
+#: The first format whose runs had the current defaults.
+_CURRENT_SINCE = 8
 #: The current value of each default that has changed, by the end of its dotted key. Optimizers have many keys.
 _CHANGED_DEFAULTS: dict[str, Any] = {
     "evaluation.every": "auto",
@@ -24,8 +24,7 @@ _CHANGED_DEFAULTS: dict[str, Any] = {
 
 def has_former_defaults(environment: Mapping[str, Any]) -> bool:
     """Return whether a release with other defaults started the run with this ``environment.json``."""
-    version = environment.get("versions", {}).get("simdist")
-    return version is not None and Version(version) < _FIRST_WITH_CURRENT_DEFAULTS
+    return bool(environment.get(FIRST_FORMAT_KEY, _CURRENT_SINCE) < _CURRENT_SINCE)
 
 
 def find_former_defaults(stored: Mapping[str, Any], given: Mapping[str, Any], server_rate: float) -> dict[str, Any]:
@@ -42,9 +41,13 @@ def find_former_defaults(stored: Mapping[str, Any], given: Mapping[str, Any], se
     """
     changed = {**_CHANGED_DEFAULTS, "network.server_bandwidth": server_rate}
     former = {}
-    for key, value in given.items():
+    for key, value in stored.items():
+        # The base optimizer of SAM leaves out its defaults.
+        is_left_out = key.startswith("optimizer.base.") and "optimizer.base.name" in given
+        if key not in given and not is_left_out:
+            continue
+        defaults = [default for end, default in changed.items() if key.endswith(end)]
         name = f"{key.rpartition('.')[0]}.name"
-        is_default = any(key.endswith(end) and value == default for end, default in changed.items())
-        if is_default and stored.get(key, value) != value and stored.get(name) == given.get(name):
-            former[key] = stored[key]
+        if defaults and given.get(key, defaults[0]) == defaults[0] != value and stored.get(name) == given.get(name):
+            former[key] = value
     return former

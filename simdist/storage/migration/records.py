@@ -8,6 +8,8 @@ from typing import Any
 from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
 from simdist.storage.migration.settings import upgrade_former_sections
 
+#: The format in which a run was started, if that is an earlier one. Resuming stores the run in the current format.
+FIRST_FORMAT_KEY = "first_format_version"
 #: The releases that stored no timing revision, although they had the model of revision 2.
 _SECOND_TIMING_MODEL = "0.9."
 
@@ -17,9 +19,12 @@ def upgrade_environment(stored: Mapping[str, Any]) -> dict[str, Any]:
     # Formats 1 and 2 stored neither version, and had the numerics revision of the same number.
     version = stored.get(FORMAT_KEY, 2 if "scenario_sha256" in stored else 1)
     environment = {FORMAT_KEY: version, "numerics_revision": version, **upgrade_mesh_changes(stored)}
-    if version < FORMAT_VERSION and "own_code" in stored:
+    if version >= FORMAT_VERSION:
+        return environment
+    environment.setdefault(FIRST_FORMAT_KEY, version)
+    if "own_code" in stored:
         environment["own_code"] = _add_file_keys(stored["own_code"])
-    if version < FORMAT_VERSION and "hashes" in (dependencies := stored.get("dependencies", {})):
+    if "hashes" in (dependencies := stored.get("dependencies", {})):
         environment["dependencies"] = {**dependencies, "hashes": _add_file_keys(dependencies["hashes"])}
     return environment
 

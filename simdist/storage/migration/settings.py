@@ -91,6 +91,10 @@ def _list_every_key(settings: dict[str, Any]) -> None:
             name, arguments = parse_call("collectives", network["collectives"])
             if name == "nccl" and arguments.pop("bandwidth", False):
                 network["collectives"] = format_call(name, arguments)
+    if (trace := _get_section(network, "trace")) and trace.get("link") is None:
+        trace["link"] = "*"  # null now selects only the slow links
+    if auxiliary := _get_section(_get_section(_get_section(settings, "optimizer"), "base"), "auxiliary"):
+        auxiliary.setdefault("lr", 0.001)
     compute = _get_section(settings, "compute")
     if compute.get("software") == "fused" and compute.get("fit", 1) in (1, 2):
         compute["software"] = "unknown"  # in those fits, `fused` was the name of the default
