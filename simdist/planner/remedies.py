@@ -98,7 +98,6 @@ def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Itera
     """Yield changes that shrink the messages of a ledger purpose on a mesh axis."""
     compression = scenario.compression.replicas
     is_divided = scenario.mesh.shards * scenario.mesh.tensor > 1
-    whole = {"compression.replicas.matrices": "whole"} if is_divided else {}
     if purpose == "optimizer":
         yield from _list_lower_ranks("optimizer", scenario.optimizer)
     elif purpose.startswith("activation"):
@@ -111,7 +110,7 @@ def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Itera
         yield {"wire.outer": "int8"}
     elif purpose == "grad_reduce":
         if axis == "replicas":
-            yield {"compression.replicas.name": "powersgd", "compression.replicas.rank": 32, **whole}
+            yield {"compression.replicas.name": "powersgd", "compression.replicas.rank": 32}
         yield {"wire.grads": "bf16"}
 
 
