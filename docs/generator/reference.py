@@ -38,7 +38,6 @@ Rates (`100Mbit/s`), sizes (`4MiB`) and times (`5ms`) accept units; plain number
 #: Maps a key to the condition under which it has no effect.
 NO_EFFECT_CONDITIONS = {
     "optimizer.weight_decay": "no parameter has the role `matrix`, or `weight_decay_groups` covers all that do",
-    "optimizer.auxiliary.weight_decay": "always; use `weight_decay_groups` to decay these parameters",
     "wire.factors": "the optimizer, compressor and schedule send no tensors of their own, as with plain AdamW",
     "compression.replicas": "there is one replica; it also skips matrices that a Dion-like optimizer sends as factors",
     "compression.shards": "there is one shard",

@@ -10,6 +10,7 @@ from pydantic import ValidationError
 from simdist.errors import InputError
 from simdist.optim.roles import HIDDEN_ROLES
 from simdist.optimizers import Rule
+from simdist.optimizers.param_groups import get_auxiliary_decay
 from simdist.settings import describe_first_error
 
 #: Keys that change the update of a torch optimizer. Other unknown keys are the script's or a scheduler's own.
@@ -51,8 +52,8 @@ def make_rule(rule_class: type[Rule], settings: Mapping[str, Any]) -> Rule:
 
 def get_default_rates(rule: Rule, role: str) -> dict[str, float]:
     """Return optimizer ``rule``'s ``lr`` and ``weight_decay`` for parameters of kind ``role`` (matrix, head, ...)."""
-    rule = _get_role_rule(rule, role)
-    return {"lr": rule.lr, "weight_decay": rule.matrix_decay if role in HIDDEN_ROLES else 0.0}
+    own = _get_role_rule(rule, role)
+    return {"lr": own.lr, "weight_decay": own.matrix_decay if role in HIDDEN_ROLES else get_auxiliary_decay(rule, role)}
 
 
 def select_rule(rule: Rule, group: Mapping[str, Any]) -> Rule:

@@ -87,8 +87,9 @@ class Rule(Settings, ABC):
 
     Attributes:
         lr: learning rate; ``lr_schedule`` scales it at each step.
-        weight_decay: decoupled weight decay, ``(1 - lr wd) x``, applied only to hidden-layer weight matrices. Defaults
-            to 0 for every optimizer, regardless of the reference implementation (docs/catalogue.md).
+        weight_decay: decoupled weight decay, ``(1 - lr wd) x``, of the hidden layers' weight matrices, or of all
+            parameters that an ``auxiliary`` optimizer trains. Defaults to 0 for every optimizer, regardless of the
+            reference implementation (docs/catalogue.md).
     """
 
     name: str

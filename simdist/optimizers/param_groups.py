@@ -204,7 +204,8 @@ def stacks(
             chosen.check(shape[-2:], parameter.name, placement.restrict_mesh(mesh))
         override = decay_of(parameter.name)
         hidden = parameter.role == "matrix"
-        decay = override if override is not None else chosen.matrix_decay if hidden else 0.0
+        default = chosen.matrix_decay if hidden else get_auxiliary_decay(rule, parameter.role)
+        decay = default if override is None else override
         if placement.tensor > 1 and chosen.tensor_form is None:
             placement = Placement(experts=placement.experts)
         groups.setdefault((chosen, tuple(parameter.shape), decay, hidden, dim, placement), []).append(parameter.name)
@@ -220,6 +221,12 @@ def stacks(
                 a = _assign_slices(a, placement.join_slices(shape), own, dim)
             assignments.append(a if pads else replace(a, stack=_drop_padding(a.stack)))
     return tuple(assignments)
+
+
+def get_auxiliary_decay(rule: Rule, role: str) -> float:
+    """Return the weight decay of parameters that are no hidden matrices: zero, unless ``auxiliary`` trains them."""
+    chosen = rule.rule_for(role)
+    return chosen.weight_decay if chosen is getattr(rule, "auxiliary", None) else 0.0
 
 
 def replace_rule(a: Assignment, rule: Rule, decay: float) -> Assignment:

@@ -186,12 +186,6 @@ def _note_checkpointing(scenario: Scenario, task: Task) -> Iterator[str]:
 def _note_decay(scenario: Scenario, job: Job) -> Iterator[str]:
     updated = [param for unit in job.task.units for param in unit.params if param.moves]
     rule = scenario.optimizer.unwrap()
-    auxiliary = getattr(rule, "auxiliary", None)
-    if auxiliary is not None and auxiliary.weight_decay > 0:
-        yield (
-            f"optimizer.auxiliary.weight_decay: {auxiliary.weight_decay:g} has no effect on embeddings, heads or "
-            "vectors because only hidden matrices decay; name other parameters in weight_decay_groups"
-        )
     # Do not warn about the optimizer's default, which the user did not set.
     default = type(rule).model_fields["weight_decay"].default
     if (

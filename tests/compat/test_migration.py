@@ -278,3 +278,9 @@ def test_the_base_of_sam_keeps_its_former_defaults_and_gets_no_others(base, adde
 def test_a_stored_trace_keeps_its_links(link, expected):
     stored = {"format_version": 7, "network": {"trace": {"path": "trace.csv", **link}}}
     assert upgrade_settings(stored)["network"]["trace"]["link"] == expected
+
+
+@pytest.mark.parametrize(("name", "expected"), [("muon", 0.0), ("adadion_v3", 0.1)])
+def test_an_auxiliary_weight_decay_that_had_no_effect_is_dropped(name, expected):
+    stored = {"format_version": 7, "optimizer": {"name": name, "auxiliary": {"weight_decay": 0.1}}}
+    assert upgrade_settings(stored)["optimizer"]["auxiliary"]["weight_decay"] == expected

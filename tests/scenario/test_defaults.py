@@ -5,8 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 import simdist
+import simdist.optim
 from simdist import ComputeSettings, Scenario
 from simdist.commands.init_command import FILE, init_command
 from simdist.errors import InputError
@@ -185,3 +187,21 @@ def test_trace_needs_its_links_where_none_is_known_to_be_slow(tmp_path):
     assert build_trace_variation(trace, ["a", "b"], np.array([1e9, 1e9])).factors(0).tolist() == [0.5, 0.5]
     with pytest.raises(InputError, match=r"network\.trace\.link: .* such as 'b'"):
         build_trace_variation(trace, ["a", "b"], np.array([1e9, 1e6]))
+
+
+def test_an_auxiliary_weight_decay_applies_to_the_parameters_that_it_trains(tmp_path):
+    def train(name, optimizer, groups):
+        workload = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 2, "context": 8, "validation_batches": 1}
+        settings = {"steps": 2, "workload": workload, "optimizer": optimizer, "weight_decay_groups": groups}
+        run = simdist.run(simdist.Scenario.from_dict(settings), out=tmp_path / name, progress=False)
+        return run.summary["final_val_loss"]
+
+    muon = {"name": "muon", "lr": 0.02, "weight_decay": 0.5}
+    decayed = muon | {"auxiliary": {"weight_decay": 0.5}}
+    assert train("auxiliary", decayed, {}) == train("groups", muon, {"*": 0.5}) != train("matrices", muon, {})
+    model = torch.nn.Sequential(torch.nn.Embedding(4, 4), torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    groups = simdist.optim.OrthDion(model, lr=0.02, rank=2, auxiliary={"weight_decay": 0.5}).param_groups
+    assert {group["role"]: group["weight_decay"] for group in groups} == {
+        "matrix": 0.0,
+        **dict.fromkeys(("embedding", "vector", "head"), 0.5),
+    }

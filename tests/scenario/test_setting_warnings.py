@@ -57,7 +57,6 @@ DECAY = {"name": "adamw", "lr": 0.01, "weight_decay": 0.9}
         ({"workload": module("make_wide_only"), "optimizer": {"name": "muon", "lr": 0.02, "mu": 0.7}}, "optimizer.mu"),
         ({"workload": module("make_wide_only"), "optimizer": DECAY}, "optimizer.weight_decay: 0.9"),
         ({"optimizer": DECAY, "weight_decay_groups": {"*": 0.1}}, "optimizer.weight_decay: 0.9"),
-        ({"optimizer": {"name": "muon", "lr": 0.01, "auxiliary": DECAY}}, "optimizer.auxiliary.weight_decay: 0.9"),
         ({"workload": module("make_net", batch=90)}, "workload.batch: 90 .* 72"),
         ({"workload": module("make_net", batch=20), "accumulate": 2, "mesh": {"shards": 2}}, "batch: 20 .* 80 "),
         ({"workload": module("make_net"), "engine": {"name": "stacked", "chunk": 2}}, "engine.chunk: 2"),

@@ -107,13 +107,17 @@ def _list_every_key(settings: dict[str, Any]) -> None:
     add_missing_keys(settings)
 
 
-def _name_auxiliary_adamw(data: Any) -> None:
-    """Name AdamW wherever it ran as the auxiliary optimizer. Its settings used to accept any name, and have betas."""
-    for section in data.values() if isinstance(data, dict) else ():
-        _name_auxiliary_adamw(section)
-    auxiliary = _get_section(data, "auxiliary") if isinstance(data, dict) else {}
+def _keep_auxiliary_optimizers(data: Any) -> None:
+    """Keep what auxiliary optimizers did. Settings with betas ran as AdamW under any name, and decayed no vectors."""
+    if not isinstance(data, dict):
+        return
+    for section in data.values():
+        _keep_auxiliary_optimizers(section)
+    auxiliary = _get_section(data, "auxiliary")
     if {"name", "betas", "eps"} <= auxiliary.keys() and ":" not in str(auxiliary["name"]):
         auxiliary["name"] = "adamw"
+    if "weight_decay" in auxiliary and data.get("name") != "adadion_v3":  # whose narrow matrices it did decay
+        auxiliary["weight_decay"] = 0.0
 
 
 def _name_profiled_device(settings: dict[str, Any]) -> None:
@@ -146,7 +150,7 @@ STEPS: tuple[tuple[int, Callable[[dict[str, Any]], None]], ...] = (
     (4, _keep_equal_batch_weights),
     (5, _keep_encoded_padding),
     (8, _list_every_key),
-    (8, _name_auxiliary_adamw),
+    (8, _keep_auxiliary_optimizers),
     (8, _name_profiled_device),
 )
 
