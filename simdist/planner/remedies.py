@@ -103,8 +103,8 @@ def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Itera
     elif purpose.startswith("activation"):
         yield {"wire.activations": "int8", "wire.activation_grads": "int8"}
     elif axis == "replicas" and compression is not None:
-        if whole and getattr(compression, "matrices", None) == "shard":
-            yield whole
+        if is_divided and getattr(compression, "matrices", None) == "shard":
+            yield {"compression.replicas.matrices": "whole"}
         yield from _list_lower_ranks("compression.replicas", compression)
     elif purpose == "outer_sync":
         yield {"wire.outer": "int8"}
