@@ -114,9 +114,8 @@ def read_tunings(paths: Sequence[Path]) -> list[TuningRecord]:
     return [TuningRecord(file, TuningFile.model_validate(read_json(file, TuningFile))) for file in files]
 
 
-def quick_study_name(run: Path) -> str:
-    """Return the name of the run's study if it was run with ``--quick``, else an empty string."""
-    file = run.parent.parent / "study.yaml"
+def quick_study_name(file: Path) -> str:
+    """Return the name of the study in ``file`` if it was run with ``--quick``, else an empty string."""
     try:
         name = str(read_yaml(file).get("name")) if file.exists() else ""
     except InputError:  # only a caveat depends on this file, so do not fail the report

@@ -146,8 +146,8 @@ FORMS: dict[str, tuple[Aggregation, Form]] = {
     "bf16, accumulated in bf16": (ErrorFeedback(codec="bf16(accumulate=wire)"), summed(lambda d: 2 * d)),
     "EF21": (EF21(codec="topk(k=4)"), gathered(lambda d: min(4, d) * 8)),
     "EF21 of signs": (EF21(codec="sign"), two_shot(lambda d: ceil(d / 8) + 4, lambda d: 4 * d)),
-    "PowerSGD": (PowerSGD(rank=2, min_rate=0.9), factors(2)),
-    "PowerSGD, sides in turn": (PowerSGD(rank=2, min_rate=1.8, alternate=True), factors(2, sides=1)),
+    "PowerSGD": (PowerSGD(rank=2, matrices="shard", min_rate=0.9), factors(2)),
+    "PowerSGD, sides in turn": (PowerSGD(rank=2, matrices="shard", min_rate=1.8, alternate=True), factors(2, sides=1)),
     "DeMo": (DeMo(k=3, chunk=4), coefficients(3, 4, lambda k, bits: 12 * k)),
     "DeMo, packed": (
         DeMo(k=3, chunk=4, index="packed", values="bf16"),

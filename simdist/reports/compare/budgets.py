@@ -40,9 +40,12 @@ _LOSS_COLUMNS: dict[str, LossKind] = {"val_loss": "validation", FINAL_TRAIN_LOSS
 
 
 def get_study_file(run: Run) -> Path:
-    """Return where the ``study.yaml`` of a run, or of a retiming of it, would be."""
-    folder = Path(os.path.abspath(run.path))
-    return (folder.parent.parent if folder.parent.name == "retimed" else folder).parent.parent / "study.yaml"
+    """Return the ``study.yaml`` of a run, or of a retiming of it. For a run of no study, the file does not exist."""
+    folder = Path(os.path.abspath(run.recorded_path))
+    # A user's own study.yaml may lie beside `runs/` or a sweep's folder. A study keeps labeled runs in `runs/`.
+    is_plain_sweep = folder.parent.name != "runs" and (folder.parent / "sweep.yaml").is_file()
+    is_single = folder.parent.name == "runs" and run.saved.get("label") is None
+    return (folder.parent if is_plain_sweep or is_single else folder.parent.parent) / "study.yaml"
 
 
 def merge_budgets(runs: Sequence[Run]) -> list[Run]:

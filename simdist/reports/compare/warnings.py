@@ -11,7 +11,7 @@ import numpy as np
 
 from simdist.communication.ledger import describe_padding_share
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
-from simdist.reports.compare.budgets import describe_missed_budgets, list_budget_caveats
+from simdist.reports.compare.budgets import describe_missed_budgets, get_study_file, list_budget_caveats
 from simdist.reports.compare.loss_metrics import UNSENT_BYTES, Target
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.privacy import list_privacy_caveats
@@ -204,7 +204,8 @@ def list_caveats(
             "include its exchange, which the loss curves do not. evaluation.of=each scores the replicas themselves."
         )
     caveats += list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
-    if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
+    studies = dict.fromkeys(get_study_file(run) for method in methods for run in method.runs)
+    if small := dict.fromkeys(filter(None, map(quick_study_name, studies))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
     if single := [label for tuning in tunings for label in tuning.single_seed_methods]:
         caveats.append(

@@ -143,7 +143,7 @@ def test_rungs_that_differ_in_more_than_the_mesh_are_separate_series(write_mesh,
     rungs = [{"mesh.replicas": size, "schedule.every": every} for size, every in product((2, 4), (5, 10))]
     (tmp_path / "study.yaml").write_text(yaml.safe_dump({"rungs": rungs}))
     for index, rung in enumerate(rungs):
-        write_mesh(rung["mesh.replicas"], 1, rung, ["adamw"], f"rungs/{index}/runs")
+        write_mesh(rung["mesh.replicas"], 1, rung | {"label": "AdamW"}, ["adamw"], f"rungs/{index}/runs")
         (tmp_path / f"rungs/{index}/study.yaml").write_text("{}")
     assert list_lines(tmp_path) == {f"every {every} steps": {"AdamW": [2, 4]} for every in (5, 10)}
 

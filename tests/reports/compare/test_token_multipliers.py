@@ -5,8 +5,10 @@ import math
 import pytest
 
 from simdist.errors import InputError
+from simdist.reports.compare.budgets import get_study_file
 from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.token_multipliers import choose_reference, measure_token_multipliers
+from simdist.storage.run_reader import Run
 
 
 def loss(steps, rate):
@@ -106,3 +108,16 @@ def test_a_folder_keeps_the_target_of_its_study(write_method, tmp_path, methods,
     comparison = compare([tmp_path], given)
     assert comparison.target.loss == pytest.approx(reported)
     assert choose_reference(comparison)[0].loss == pytest.approx(reference)
+
+
+@pytest.mark.parametrize(
+    ("folder", "label", "is_sweep", "is_member"),
+    [("runs", "A", True, True), ("runs", None, False, False), ("mine", "A", True, False)],
+)
+def test_a_study_file_beside_other_runs_is_not_theirs(tmp_path, folder, label, is_sweep, is_member):
+    (tmp_path / folder).mkdir()
+    (tmp_path / "study.yaml").touch()
+    if is_sweep:
+        (tmp_path / folder / "sweep.yaml").touch()
+    run = Run(tmp_path / folder / "first", {"label": label}, {}, {})
+    assert get_study_file(run).exists() == is_member
