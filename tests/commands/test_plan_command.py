@@ -17,6 +17,7 @@ import torch
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
 from simdist.network import RailOptimised
+from simdist.network.builtin_topologies.rail_optimised import H100_SERVER_RATE
 from simdist.parallelism.memory_model import MemorySnapshot
 from simdist.planner.core import RunEstimate, plan
 from simdist.planner.memory import SAFETY_MARGIN, resolve_compute_dtype
@@ -340,7 +341,7 @@ def test_formats_of_the_passes_can_be_planned_without_text() -> None:
 def test_servers_keep_their_links_where_another_network_joins_them() -> None:
     """Two data centres: NVLink inside, whatever is between; what the device's servers have."""
     far = {"mesh.replicas": 2, "network.topology": "wan", "network.regions": {"a": 8, "b": 8}}
-    assert point("llama3-8b", **far).network.local_bandwidth == RailOptimised().server_bandwidth
+    assert point("llama3-8b", **far).network.local_bandwidth == H100_SERVER_RATE
     # a re-timing of the plan has the same
     again = override(point("llama3-8b", **{"mesh.replicas": 2}), far)
     assert again.network == point("llama3-8b", **far).network

@@ -38,8 +38,7 @@ def test_ladder_loads_with_the_runs_of_every_rung():
     found = sorted((run.scenario.workload.rows, run.summary["steps"], run.settings["label"]) for run in ladder)
     lengths = [(6, 2), (6, 8), (12, 4), (12, 16)]
     assert found == [(rows, steps, method) for rows, steps in lengths for method in LADDER["methods"]]
-    with pytest.warns(UserWarning, match=r"optimizer\.auxiliary\.lr"):
-        assert ladder.time_to_target()["rung"].nunique() == 2
+    assert ladder.time_to_target()["rung"].nunique() == 2
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_groups_are_consecutive_and_other_axes_are_unchanged():
 
 @pytest.mark.parametrize("lockstep", [True, False])
 def test_bytes_and_time_equal_the_closed_form(train, lockstep):
-    run = train({"engine.lockstep": lockstep})
+    run = train({"engine.lockstep": lockstep, "overlap.policy": "none"})
     assert run.record.bytes_by("purpose", "axis") == {
         ("param_gather", "shards"): MODEL_BYTES * 3 / 4,
         ("param_gather", "secondary_shards"): MODEL_BYTES / 2,

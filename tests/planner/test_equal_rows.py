@@ -189,7 +189,7 @@ def test_a_subclass_ties_with_the_row_of_its_method(select):
     select("Muon")
     rows = index_rows(ranking.rank_methods(vary_scenario(build("1Gbit/s,1ms"), {"optimizer": Variant(lr=0.02)})))
     assert rows["As configured"].plan.step_seconds == pytest.approx(rows["Muon"].plan.step_seconds)
-    assert rows["As configured"].settings["optimizer.form"] == "gather"
+    assert rows["As configured"].plan.sent == rows["Muon"].plan.sent
 
 
 def test_the_users_method_is_ranked_on_its_steady_period_despite_given_steps(select):

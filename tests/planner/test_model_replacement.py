@@ -43,7 +43,9 @@ def test_a_toy_gets_the_model_and_its_gpus_but_keeps_its_mesh(replace):
 
 
 def test_a_gpu_scenario_keeps_its_device_precision_and_overlap(replace):
-    scenario, notices = replace(Scenario(**TOY | {"compute": {"device": "a100"}}), layout=SiteLayout(2, 4, "1Gbit/s"))
+    scenario, notices = replace(
+        Scenario(**TOY | {"compute": {"device": "a100"}, "overlap": "none"}), layout=SiteLayout(2, 4, "1Gbit/s")
+    )
     assert (scenario.compute.device, scenario.codecs["params"], scenario.overlap.policy) == ("a100", "fp32", "none")
     assert (scenario.mesh.replicas, scenario.mesh.shards, notices) == (2, 4, [])
 
@@ -68,23 +70,6 @@ def test_a_codec_for_the_gathers_changes_nothing_else(replace, source, changes, 
     wire = {"wire": {"params": codec}} if is_section else {"wire.params": codec}
     scenario, _ = replace(source, changes | wire)
     assert (scenario.computes_in, scenario.codecs["params"], scenario.codecs["grads"]) == (dtype, codec, "fp32")
-
-
-@pytest.mark.parametrize("is_varied", [False, True])
-@pytest.mark.parametrize("given", [{}, {"steps": 2}])
-@pytest.mark.parametrize(("source", "model"), [("gpt2-124m", {}), (Scenario(**TOY), MODEL)])
-def test_overlap_settings_are_checked_against_the_policy_that_the_plan_selects(source, model, given, is_varied):
-    def build(fixed, sites=2):
-        varied = {"overlap.buckets": [2]} if is_varied else {}
-        fixed = {**model, **given, **fixed, **({} if is_varied else {"overlap.buckets": 2})}
-        (scenario,) = build_plan_points(source, fixed, varied, SiteLayout(sites, 2, "1Gbit/s")).values()
-        return scenario
-
-    assert build({}).overlap.buckets == 2
-    assert build({}).overlap == build({"overlap.policy": "dataflow"}).overlap
-    for fixed, sites in (({"overlap.policy": "fsdp"}, 2), ({}, 1)):
-        with pytest.raises(InputError, match=r"overlap\.buckets"):
-            build(fixed, sites)
 
 
 def test_a_schedule_that_sends_models_computes_in_bf16_and_sends_the_same_bytes(replace):

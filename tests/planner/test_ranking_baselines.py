@@ -41,21 +41,13 @@ def test_four_bit_recipe_sends_touched_rows_only_beside_a_separate_head(tied, mo
     assert [line.partition(":")[0] for line in stated] == ([] if tied else ["Orth-Dion, 4-bit"])
 
 
-@pytest.mark.parametrize(
-    ("shards", "bandwidth", "form"), [(1, "1Gbit/s", "gather"), (1, "100Tbit/s", "owner"), (2, "1Gbit/s", "owner")]
-)
-def test_unsharded_muon_repeats_its_work_if_that_is_faster(monkeypatch, shards, bandwidth, form):
+@pytest.mark.parametrize("shards", [1, 2])
+def test_muon_sends_the_bytes_of_adamw_between_sites(monkeypatch, shards):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:2])
-    network = {"topology": "sites", "site_size": shards, "bandwidth": bandwidth, "latency": "0s"}
-    # Slow Newton-Schulz iterations make the shared work worth a second exchange on a fast link.
-    scenario = build_scenario(
-        {"mesh.shards": shards, "network": network, "workload.depth": 2, "compute.products": 0.02}
-    )
+    network = {"topology": "sites", "site_size": shards, "bandwidth": "1Gbit/s", "latency": "0s"}
+    scenario = build_scenario({"mesh.shards": shards, "network": network, "workload.depth": 2})
     rows = {row.candidate.label: row for row in ranking.rank_methods(scenario, given=["mesh.shards"]).methods}
-    assert rows["Muon"].plan.scenario.optimizer.form == form
-    assert rows["Muon"].candidate.settings.get("optimizer.form", "owner") == form
-    sent = [rows[label].plan.bottleneck_bytes_per_step for label in ("Muon", "AdamW")]
-    assert (sent[0] == sent[1]) == (shards == 2 or form == "gather")
+    assert rows["Muon"].plan.bottleneck_bytes_per_step == rows["AdamW"].plan.bottleneck_bytes_per_step
 
 
 @pytest.mark.sample(2)

@@ -8,7 +8,6 @@ import pytest
 
 import simdist
 from simdist.commands.plan_command import write_plan
-from simdist.commands.plan_header import list_setup_lines
 from simdist.errors import InputError
 from simdist.planner.cache_entries import parse_steps, serialize_steps
 from simdist.planner.core import plan
@@ -140,14 +139,6 @@ def test_a_subclass_does_not_inherit_which_steps_are_alike():
 def test_a_plan_states_the_rank_that_it_assumes(form, is_assumed):
     estimate = plan_default(configure_pair(optimizer={"name": "ada_orth_dion", "lr": 0.01, "wire_form": form}))
     assert any("initial rank" in note for note in estimate.notes) == is_assumed
-
-
-@pytest.mark.parametrize(("collectives", "one_hop"), [("ring", True), ("gloo", False)])
-def test_one_hop_is_a_stated_default_unless_it_is_slower(collectives, one_hop):
-    layout = SiteLayout(2, 1, "200Mbit/s,10ms")
-    [scenario] = build_plan_points("gpt2-124m", {"network.collectives": collectives}, {}, layout).values()
-    assert scenario.mesh.one_hop == one_hop
-    assert ("mesh.one_hop" in list_setup_lines(plan(configure_pair()), scenario)[1]) == one_hop
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ BASE = Scenario.from_dict(
         "precision": {"output_dtype": "float32"},
         "network": {"bandwidth": "8Mbit/s", "latency": 0, "collectives": "ring"},
         "compute": {"device": "custom", "peak_flops": 1e9, "mfu": 1.0, "codec": "free"},
+        "overlap": "none",
     }
 )
 GPT2 = {"norm": "layer", "positions": "learned", "mlp": "gelu", "biases": True, "tied": True, "vocabulary": 257}

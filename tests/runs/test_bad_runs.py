@@ -160,7 +160,7 @@ def test_invalid_settings_leave_no_run_folder(
 def test_non_finite_loss_stops_the_run_and_saves_results(
     call: Call, scenario: Path, tmp_path: Path, schedule: str
 ) -> None:
-    changes = ["--set=optimizer.lr=1e20", f"--set=schedule.name={schedule}"]
+    changes = ["--set=optimizer.lr=1e20", f"--set=schedule.name={schedule}", "--set=evaluation.every=0"]
     mesh = ["--set=mesh.replicas=3", "--set=mesh.shards=1"] if schedule == "async_server" else []
     answer = call("run", scenario, *changes, *mesh, "--quiet", "--out", tmp_path / "run")
     steps = pq.read_table(tmp_path / "run" / "steps.parquet").to_pylist()

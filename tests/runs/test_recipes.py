@@ -131,7 +131,7 @@ def test_methods_move_to_another_model_unchanged(layout, capsys):
 def test_plan_on_another_model_equals_the_retyped_method(call, tmp_path):
     (tmp_path / "toy.yaml").write_text(make_scenario({"wire.factors": "bf16"}).to_yaml())
     options = "--sites", 2, "--link", "1Gbit/s,30ms", "--set", "workload.depth=1", "--json"
-    optimizer = "optimizer={name: orth_dion, rank: 2, left_factor: householder}"
+    optimizer = "optimizer={name: orth_dion, rank: 2}"
     moved = json.loads(call("plan", "toy.yaml", "--set", "workload=gpt2-124m", *options)[1])["plans"]["gpt2-124m"]
     retyped = json.loads(call("plan", "gpt2-124m", "--set", optimizer, *options)[1])["plans"]["gpt2-124m"]
     assert moved == retyped

@@ -195,13 +195,13 @@ def test_other_versions_make_only_plain_values_and_cells_certain(cell, monkeypat
         sweep(cell("LEVELS = 3"))
 
 
-def test_script_is_rejected_for_another_argument_and_warned_of_random_tensors(cell, tmp_path):
+def test_script_is_rejected_for_another_argument_or_other_random_data(cell, tmp_path):
     script = tmp_path / "script.py"
     script.write_text(CODE)
     sweep(cell(CODE, file=script))
     with pytest.raises(InputError, match=r"script\.py:Rounded .*LEVELS"):
         sweep(cell("LEVELS = 3"))
-    with pytest.warns(UserWarning, match=r"script\.py:data .*POINTS"):
+    with pytest.warns(UserWarning, match=r"script\.py:data .*POINTS"), pytest.raises(InputError, match="data has"):
         sweep(cell("LEVELS = 100; POINTS = torch.randn(40, 4)"))
 
 

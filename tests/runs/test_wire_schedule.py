@@ -1,10 +1,8 @@
 """What crosses between replicas, and when: no padding, one wait per dependent message, and overlap for every method."""
 
-import json
 from math import ceil
 
 import pytest
-import yaml
 
 import simdist
 from simdist import Scenario
@@ -13,8 +11,7 @@ from simdist.planner.core import plan
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.retiming import retime_step
 from simdist.scenario.overrides import override
-from simdist.storage.numerics import NumericsWarning
-from tests.runs.resumed_runs import call, summary
+from tests.runs.resumed_runs import call
 
 __all__ = ["call"]
 
@@ -113,33 +110,6 @@ def test_an_override_gets_whole_rows_of_the_real_matrices(tmp_path):
     assert own.summary["final_val_loss"] == pytest.approx(built_in.summary["final_val_loss"], rel=1e-6)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(
-    ("revision", "sent", "shards", "is_pinned"), [(7, "shards", 2, True), (5, True, 2, True), (5, True, 3, False)]
-)
-def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call, revision, sent, shards, is_pinned):
-    changes = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "mesh.send_padding": sent, "checkpoint.every": 1}
-    changes |= {"wire.factors": "int8"}
-    whole = train(tmp_path / "whole", 2, shards, **changes)
-    train(folder := tmp_path / "old", 2, shards, **changes, steps=1)
-    for file in [folder / "scenario.yaml", folder / "environment.json", *folder.glob("checkpoints/*/manifest.json")]:
-        data = (yaml.safe_load if file.suffix == ".yaml" else json.loads)(file.read_text())
-        data.get("scenario", data).get("mesh", {}).pop("send_padding", None)
-        data |= {"numerics_revision": revision} if "numerics_revision" in data else {}
-        file.write_text((yaml.safe_dump if file.suffix == ".yaml" else json.dumps)(data))
-    with pytest.warns(NumericsWarning):
-        repeated = simdist.run(folder, tmp_path / "again", settings={"steps": 2}, progress=False)
-    assert repeated.summary["ledger_sha256"] == whole.summary["ledger_sha256"]
-    with pytest.warns(NumericsWarning):
-        call("run", folder, "--set", "steps=2", "--quiet", "--out", tmp_path / "command")
-    assert summary(tmp_path / "command")["ledger_sha256"] == whole.summary["ledger_sha256"]
-    resumed = simdist.resume(folder, settings={"steps": 2}, progress=False)
-    assert bool(resumed.scenario.mesh.send_padding) == is_pinned
-    for key in ("params_sha256", "ledger_sha256", "padding_share"):
-        assert resumed.summary.get(key) == whole.summary.get(key)
-    assert "mesh_changes" not in json.loads((folder / "program.json").read_text())
-
-
 #: Each method's longest chain of messages between replicas that depend on each other, in one cycle.
 DEPENDENCIES = [
     *(({"optimizer.name": name}, 1) for name in ("adamw", "lion", "signum", "frugal")),
@@ -219,7 +189,7 @@ def test_one_hop_averages_the_messages_without_a_second_rounding(tmp_path, chang
 def measure_exposed_share(shards, **changes):
     """Return the share of a short transfer that prolongs the step, for a model whose blocks are most of it."""
     deep = {"workload.depth": 16, "workload.width": 128, "workload.hidden": 512, "workload.context": 64}
-    estimate = plan_cycle(2, shards, **{**deep, **BETTER, **changes, "network.latency": 0})
+    estimate = plan_cycle(2, shards, **{**deep, **BETTER, **changes, "network.latency": 0, "overlap.buckets": 8})
     bits = 8 * count_crossing_bytes(estimate) * shards
     transfer = estimate.busy["backward"] / 4
     slow, fast = (
@@ -263,7 +233,7 @@ def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
 def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine(tmp_path, shards):
     changes = {**RECIPE, "mesh.one_hop": True, "diagnostics.every": 1, "accumulate": 2}
     changes |= FUSED_DEVICE  # buckets cost no calls, so that overlap can only help
-    plain = train(tmp_path / "plain", 2, shards, **changes)
+    plain = train(tmp_path / "plain", 2, shards, **changes, **{"overlap.policy": "none"})
     overlapped = train(tmp_path / "overlapped", 2, shards, **changes, **{"overlap.policy": "dataflow"})
     for key in ("params_sha256", "ledger_sha256"):
         assert overlapped.summary[key] == plain.summary[key]

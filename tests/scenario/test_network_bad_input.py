@@ -69,7 +69,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
         (["network.collectives=json:loads"], ["network.collectives: got", "json:loads"]),
         # overlap
         (["overlap=fdsp"], ["overlap.policy: got", "'fdsp'", "Did you mean 'fsdp'?"]),
-        (["overlap.prefetch=2"], ["overlap.prefetch: got an unknown key"]),
+        (["overlap=none", "overlap.prefetch=2"], ["overlap.prefetch: got an unknown key"]),
         (["overlap=ddp"], ["overlap.policy: got 'ddp'", "4 shards", "expected 'fsdp'", "mesh.shards 1"]),
         (["overlap=fsdp", "overlap.prefetch=-1"], ["overlap.prefetch: got -1"]),
         (["overlap=fsdp", "overlap.bucket=1MiB"], ["overlap.bucket: got an unknown key"]),
@@ -224,7 +224,7 @@ def test_a_re_timing_refuses_what_a_run_refuses(call: Call, scenario: str, tmp_p
     assert status == 0, message
     for change, *fragments in (
         ("overlap=ddp", "overlap.policy: got 'ddp'", "4 shards"),
-        ("overlap.prefetch=2", "overlap.prefetch: got an unknown key"),
+        ("overlap.bucket=2", "overlap.bucket: got an unknown key"),
         ("network.placement=[0, 1]", "network.placement: got 2 hosts", "4 workers"),
         ("network.collectives=rign", "Did you mean 'ring'?"),
         ("network.mtu=40", "got mtu 40"),

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from simdist.files.yaml_io import parse_yaml
 from simdist.scenario.loading import load_scenario, override, parse_set
 from tests.scenario.test_bad_input import Call
 from tests.scenario.test_bad_input import call as call
@@ -49,4 +48,4 @@ def test_relative_paths_hold_in_other_folders(
     (tmp_path / "elsewhere" / "saved.yaml").write_text(saved)
     monkeypatch.chdir(tmp_path / "elsewhere")
     assert call("check", "saved.yaml") == (0, "")
-    assert load_scenario("saved.yaml").to_dict() == parse_yaml(saved, "the saved one")
+    assert load_scenario("saved.yaml").to_yaml() == saved

@@ -130,7 +130,8 @@ def crossings(mesh: tuple[int, int], optimizer: str, depth: int, **changes: Any)
         # so small that factors replace all matrices' gradients
         rule["rank_max_fraction"] = 0.25
     chosen = scenario(mesh, rule, workload={**GPT, "depth": depth}, steps=1, dtype="float32", **changes)
-    return plan(chosen).times[0].collectives["replicas"]
+    serial = {"overlap.policy": "none"}  # buckets divide a collective into several
+    return plan(override(chosen, serial)).times[0].collectives["replicas"]
 
 
 @pytest.mark.limit(10)

@@ -95,7 +95,7 @@ VARIANTS = {
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.sample(1)
 def test_joiners_and_survivors_end_a_round_with_the_same_model(variant):
-    settings = {"schedule": DILOCO, "evaluation": {"of": "both"}} | VARIANTS[variant]
+    settings = {"schedule": DILOCO, "evaluation": {"of": "both", "every": 0}} | VARIANTS[variant]
     losses = [report for report in trained(scenario(**settings)).reports if report["val_loss"] is not None]
     assert len(losses) == 3
     assert [report["val_loss_each"] for report in losses] == pytest.approx([losses[0]["val_loss"]] * 3, rel=1e-14)

@@ -77,7 +77,7 @@ def test_honest_replicas_follow_a_plain_loop_under_attack(attack, shards, worker
     scenario = configure(
         attack={"name": attack, "workers": workers, **settings},
         mesh={"replicas": 5, "shards": shards},
-        evaluation={"of": "each"},
+        evaluation={"of": "each", "every": 0},
     )
     run, (params, train_loss, val_loss) = trained(scenario), train_plain_loop(scenario, corrupt, attackers=2)
     torch.testing.assert_close(run.params, params, rtol=0, atol=1e-12)

@@ -281,10 +281,7 @@ def test_weight_decay_goes_where_the_groups_say(optimizer: str) -> None:
     )
     for name, x in before.items():
         decay = 0.25 if name == "head" else 0.0 if "norm" in name else 0.5
-        # AdamW for all but hidden matrices, whose own rate Muon has
-        rate = 1e-3 if optimizer == "muon" and not name.startswith("blocks") else 0.01
-        rate = 1e-3 if optimizer == "muon" and "norm" in name else rate
-        torch.testing.assert_close(other[name] - one[name], rate * decay * x, rtol=0, atol=1e-15)
+        torch.testing.assert_close(other[name] - one[name], 0.01 * decay * x, rtol=0, atol=1e-15)
 
 
 @pytest.mark.external

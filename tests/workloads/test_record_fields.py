@@ -343,10 +343,10 @@ def test_text_workloads_map_text_and_refer_records_to_transformers(create, save)
 
 
 @pytest.mark.parametrize("create", [*TEXT_WORKLOADS, lambda **keys: Transformers(model="llama", **keys)])
-def test_key_is_saved_only_when_set(create):
+def test_key_is_saved_and_can_be_unset(create):
     plain = create_scenario(create(corpus="file:data.jsonl"))
     mapped = override(plain, parse_set(["workload.fields.text=body"]))
-    assert "fields" not in plain.to_dict()["workload"]
+    assert plain.to_dict()["workload"]["fields"] is None
     assert simdist.Scenario.from_dict(mapped.to_dict()).workload.fields == {"text": "body"}
     assert override(mapped, {"workload.fields.text": None}).to_dict() == plain.to_dict()
 

@@ -87,7 +87,7 @@ def test_requested_settings_replace_the_stored_ones_in_every_table(tmp_path):
     assert {**requested, "notices": None} == {**trained, "notices": None}
     assert comparisons[0].runs[0].bytes_by("plan") == comparisons[1].runs[0].bytes_by("plan")
     assert "overlap.policy=fsdp" in shlex.split(_commands(comparisons[0], tmp_path)[-1])
-    assert describe_experiment(build_comparison([tmp_path / "stored"]))["Overlap"] == "none"
+    assert describe_experiment(build_comparison([tmp_path / "stored"]))["Overlap"] == "dataflow"
 
 
 @pytest.mark.parametrize("caller", ["command", "python"])

@@ -33,7 +33,7 @@ ADVANTAGES = {
     "no recomputation": ({}, {"activation_checkpointing": "full"}, "layout"),
     "shorter link": ({"network.latency": "100us"}, {}, "timing"),
     "second learning rate": ({}, {}, "tuning"),
-    "overlap policy": (DATAFLOW, {}, None),
+    "overlap policy": (DATAFLOW, {"overlap.policy": "none"}, None),
     "policy that suits one side": ({"overlap.policy": "fsdp"}, {"overlap.policy": "fsdp"}, None),
 }
 #: As fast as ``cpu-core``, but without its cost for each operator and bucket.

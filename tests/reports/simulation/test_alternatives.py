@@ -47,7 +47,7 @@ def pair(tmp_path_factory):
 def test_each_alternative_equals_the_report_with_its_settings(pair):
     stated = build_comparison([pair], explained=True)
     assert {one.name: dict(one.changes) for one in stated.alternatives} == {
-        "with overlap": {"overlap.policy": "dataflow", "overlap.buckets": "auto"},
+        "without overlap": {"overlap.policy": "none"},
         "with 9% less compute time": {"compute.scale": 0.91},
         "with 7% more compute time": {"compute.scale": 1.07},
         "at 30 ms latency": {"network.latency": "30ms"},
@@ -71,7 +71,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
     [
         # A route through a star has two links.
         (
-            {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}},
+            {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}, "overlap": "none"},
             {
                 "with overlap": {"overlap.policy": "dataflow", "overlap.buckets": "auto"},
                 "with 30% less compute time": {"compute.scale": 0.7},
@@ -97,7 +97,7 @@ def test_alternatives_follow_from_the_stated_assumptions(tmp_path, settings, exp
 
 @pytest.mark.parametrize(("shards", "policy"), [(1, "ddp"), (2, "fsdp")])
 def test_methods_that_send_only_gradients_get_the_overlap_of_pytorch(tmp_path, shards, policy):
-    plan_run(tmp_path, "AdamW", **{"network.site_size": shards, "mesh.shards": shards})
+    plan_run(tmp_path, "AdamW", **{"network.site_size": shards, "mesh.shards": shards, "overlap": "none"})
     assert list_changes(tmp_path)["with overlap"] == {"overlap.policy": policy}
 
 
@@ -188,10 +188,12 @@ def test_one_bandwidth_has_a_winner_too(write_run, tmp_path, alone, winner):
     assert state_conclusion(comparison).startswith(winner.partition(",")[0])
 
 
-def test_runs_on_their_own_bandwidths_have_a_winner_without_limits(write_run, tmp_path):
+def test_runs_on_their_own_bandwidths_have_a_winner_only_for_a_given_target(write_run, tmp_path):
     write_run("a")
     write_run("b", optimizer="dion", bandwidth=1e9)
-    [winner] = list_winners(compare([tmp_path]))
+    assert list_winners(compare([tmp_path])) == []
+    final = max(run.steps["val_loss"][-1] for run in compare([tmp_path]).runs)
+    [winner] = list_winners(compare([tmp_path], float(final)))
     assert (winner.labels, math.isnan(winner.low)) == (("Dion",), True)
 
 

@@ -53,6 +53,7 @@ def trained(folder: Path, **changes: Any) -> Path:
         "optimizer": {"name": "adamw", "lr": 0.02},
         "network": STAR,
         "compute": COMPUTE,
+        "overlap": "none",
         **changes,
     }
     return run(Scenario.from_dict(chosen), out=folder, progress=False)

@@ -286,7 +286,6 @@ def test_bad_keys(
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("rate", [None, "3Mbit/s"])
-@pytest.mark.filterwarnings("ignore:host_bandwidth is deprecated:FutureWarning")
 def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     folders: Folders, tmp_path: Path, rate: str | None
 ) -> None:
@@ -296,19 +295,18 @@ def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     saved = parse_yaml((old / "scenario.yaml").read_text(), "")
     network = {key: value for key, value in saved["network"].items() if not key.startswith("host_bandwidth")}
     saved["network"] = {**network, "host_bandwidth": rate}
-    (old / "scenario.yaml").write_text(dump_yaml(saved))
+    (old / "scenario.yaml").write_text(dump_yaml(saved | {"format_version": 7}))
     (old / "environment.json").write_text("{}")
     assert simdist("retime", old, "--set=network.bandwidth=20Mbit/s", "--out", tmp_path / "out") == 0
     (retimed,) = (tmp_path / "out").iterdir()
     same(retimed, full)
 
 
-@pytest.mark.filterwarnings("ignore:nccl.* is deprecated:FutureWarning")
 def test_runs_of_before_nccl_saw_the_network_can_be_re_timed(folders: Folders, tmp_path: Path) -> None:
     full = folders.run(scenario("adamw", {**STAR, "collectives": "nccl(gpu=a100)"}))
     old = shutil.copytree(full, tmp_path / "old")
-    saved = (old / "scenario.yaml").read_text()
-    (old / "scenario.yaml").write_text(saved.replace("nccl(", "nccl(bandwidth=400Gbit/s, "))
+    saved = parse_yaml((old / "scenario.yaml").read_text().replace("nccl(", "nccl(bandwidth=400Gbit/s, "), "")
+    (old / "scenario.yaml").write_text(dump_yaml(saved | {"format_version": 7}))
     (old / "environment.json").write_text("{}")
     assert simdist("retime", old, "--set=network.bandwidth=20Mbit/s", "--out", tmp_path / "out") == 0
     (retimed,) = (tmp_path / "out").iterdir()
