@@ -88,7 +88,9 @@ def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping
     methods = {label: attach_commits(methods[label], commits[label]) for label in windows}
     if place.address == _TORCHRUN_ADDRESS:  # the other kind of ranks are forks of one process
         for label, window in windows.items():
-            _check_same_start(prepare_scenario(methods[label], window.steps), place.rank)
+            # Choosing the buckets would build the model first, so that its weights might come from a cache.
+            unplanned = override(methods[label], {"overlap.policy": "none"})
+            _check_same_start(prepare_scenario(unplanned, window.steps), place.rank)
     timed = time_collectives(device, ranks_per_host) if place.ranks > 1 else None
     if place.rank == 0:
         with edit_result(out) as result:

@@ -46,7 +46,7 @@ def test_four_ranks_have_the_simulated_losses_and_bytes(call):
         assert entry["predicted"]["step_seconds"] >= 0.99 * entry["cpu"]["least_step_seconds"], label
         assert entry["notes"] == []
     run = simdist.run(override(jobs.scenario(), jobs.sweep().methods["FSDP"]), "run", progress=False)
-    [retimed] = run.retime(read_network_file(result["file"]))
+    [retimed] = run.retime(read_network_file(result["file"]) | result["methods"]["FSDP"]["overrides"])
     expected = result["methods"]["FSDP"]["predicted"]["step_seconds"]
     assert retimed.summary["simulated_seconds"] == pytest.approx(4 * expected)
 

@@ -43,9 +43,8 @@ def test_a_toy_gets_the_model_and_its_gpus_but_keeps_its_mesh(replace):
 
 
 def test_a_gpu_scenario_keeps_its_device_precision_and_overlap(replace):
-    scenario, notices = replace(
-        Scenario(**TOY | {"compute": {"device": "a100"}, "overlap": "none"}), layout=SiteLayout(2, 4, "1Gbit/s")
-    )
+    given = Scenario(**TOY | {"compute": {"device": "a100"}, "overlap": "none"})
+    scenario, notices = replace(given, layout=SiteLayout(2, 4, "1Gbit/s"))
     assert (scenario.compute.device, scenario.codecs["params"], scenario.overlap.policy) == ("a100", "fp32", "none")
     assert (scenario.mesh.replicas, scenario.mesh.shards, notices) == (2, 4, [])
 

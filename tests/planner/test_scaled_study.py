@@ -116,7 +116,7 @@ def test_every_method_sends_the_share_of_its_row(monkeypatch):
     ("settings", "key", "value"),
     [
         ({"optimizer": {"name": "dion", "rank": 192}}, "optimizer.rank", 12),
-        ({"optimizer.name": "normuon", "optimizer.form": "gather"}, "optimizer.form", "gather"),
+        ({"optimizer.name": "normuon"}, "engine.name", "inline"),
     ],
 )
 @pytest.mark.slow

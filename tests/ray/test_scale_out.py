@@ -75,7 +75,7 @@ def test_a_run_on_two_hosts_equals_inline(tmp_path):
         after = running.communicate(timeout=180)[0]
         assert running.returncode == 0, after
         summary = json.loads((head.folder / "run" / "summary.json").read_text())
-    assert re.search(r"2 Ray actors .* 2 of 2 nodes, .* connected by gloo", before), before
+    assert re.search(r"2 Ray actors .* 2 of 2 nodes, .* connected by sockets", before), before
     inline = simdist.run(tmp_path / "scenario.yaml", progress=False).summary
     assert summary["params_sha256"] == inline["params_sha256"]
     assert summary["ledger_sha256"] == inline["ledger_sha256"]
@@ -89,7 +89,7 @@ def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
         after = running.stdout.read()
         running.wait()
         assert running.returncode == 0, after
-        assert re.search(r"3 Ray actors .* 3 of 3 nodes, with 3 of 3 CPUs, connected by gloo", before), before
+        assert re.search(r"3 Ray actors .* 3 of 3 nodes, with 3 of 3 CPUs, connected by sockets", before), before
         assert "resuming after step 2" in after
         run = head.folder / "run"
         summary = json.loads((run / "summary.json").read_text())
@@ -126,7 +126,8 @@ def test_actors_store_their_tensors_at_the_url(tmp_path):
 
 @pytest.mark.exhaustive
 def test_gloo_reports_a_firewall_that_closes_during_a_run(tmp_path):
-    with pause_run(tmp_path, SCENARIO + "engine: {name: ray, retries: 0}") as ((_, *nodes), running, before):
+    scenario = SCENARIO + "engine: {name: ray, retries: 0, transport: gloo}"
+    with pause_run(tmp_path, scenario) as ((_, *nodes), running, before):
         # The nodes still reach the head, so Ray itself notices nothing.
         for node in nodes:
             node.isolate(True)

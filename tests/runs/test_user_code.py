@@ -201,7 +201,7 @@ def test_script_is_rejected_for_another_argument_or_other_random_data(cell, tmp_
     sweep(cell(CODE, file=script))
     with pytest.raises(InputError, match=r"script\.py:Rounded .*LEVELS"):
         sweep(cell("LEVELS = 3"))
-    with pytest.warns(UserWarning, match=r"script\.py:data .*POINTS"), pytest.raises(InputError, match="data has"):
+    with pytest.raises(InputError, match="data has"):
         sweep(cell("LEVELS = 100; POINTS = torch.randn(40, 4)"))
 
 

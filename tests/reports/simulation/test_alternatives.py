@@ -73,7 +73,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         (
             {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}, "overlap": "none"},
             {
-                "with overlap": {"overlap.policy": "dataflow", "overlap.buckets": "auto"},
+                "with overlap": {"overlap.policy": "dataflow"},
                 "with 30% less compute time": {"compute.scale": 0.7},
                 "with 30% more compute time": {"compute.scale": 1.3},
                 "at 30 ms latency": {"network.latency": "15ms"},
