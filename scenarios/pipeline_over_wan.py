@@ -29,6 +29,7 @@ def scenario() -> Scenario:
         network=Star(bandwidth="100Mbit/s", latency="200us"),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="custom", peak_flops=2e10, mfu=1.0),
+        overlap="none",  # so that the timeline shows each transfer apart from the passes
         evaluation=EvaluationSettings(every=10),
     )
 

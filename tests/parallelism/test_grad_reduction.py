@@ -18,7 +18,7 @@ from tests.aggregation.harness import DDP, FSDP, HSDP, MESHES, SHAPES, UNITS, fe
 
 TOPK = ErrorFeedback(codec="topk(k=3)")
 #: takes embed and wide, not conv, nor the vector
-FACTORED = PowerSGD(rank=1, min_rate=3.0)
+FACTORED = PowerSGD(rank=1, min_rate=3.0, matrices="shard")
 
 
 class Scaled(Compression):

@@ -22,6 +22,7 @@ from simdist.reports.page.headline import state_conclusion
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario
+from simdist.storage.run_reader import Run
 from simdist.timing.compute.roofline import PASSES
 
 SMALL = {"workload.depth": 4, "workload.vocabulary": 8192, "workload.context": 64}
@@ -184,7 +185,7 @@ def test_few_rounds_are_stated(every, steps, reaches, diverged, words):
 @pytest.mark.parametrize(("note", "is_read"), [("Plain.", True), ("\x1b[2J", False)])
 def test_a_folders_notes_are_read_only_if_printable(tmp_path, note, is_read):
     (tmp_path / "study.yaml").write_text(dump_yaml({"scaled_from": {"notes": [note]}}))
-    assert bool(read_scaled_from([SimpleNamespace(path=tmp_path / "runs" / "one")])) == is_read
+    assert bool(read_scaled_from([Run(tmp_path / "runs" / "one", {"label": "AdamW"}, {}, {})])) == is_read
 
 
 @pytest.fixture(scope="module")

@@ -38,7 +38,7 @@ class Setup:
     more: dict[str, Any] = field(default_factory=dict)
 
 
-POWERSGD = {"replicas": {"name": "powersgd", "rank": 2}}
+POWERSGD = {"replicas": {"name": "powersgd", "rank": 2, "matrices": "shard"}}
 SETUPS: dict[str, Setup] = {
     "ddp 4x1 adamw": Setup((4, 1)),
     "ddp 4x1 orth_dion": Setup((4, 1), "orth_dion"),
