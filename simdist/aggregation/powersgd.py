@@ -11,6 +11,7 @@ from torch import Tensor
 from simdist.aggregation.compression import Compression, ReductionContext, compressions
 from simdist.aggregation.matrix_view import MatrixView
 from simdist.compute_types import to_matmul_dtype
+from simdist.errors import InputError
 from simdist.linalg.costs import householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
@@ -79,10 +80,9 @@ class PowerSGD(Compression):
             less spread between residuals.
         error_feedback: keep the residual e; if false, the compression error is discarded.
         warm_start: start from the previous Q; if false, from a new Gaussian at every step.
-        matrices: with ``whole``, the shards factor each matrix together, and each expert of a stack separately, which
-            gives the same result for any number of shards. With ``shard``, each worker factors its own rows, with all
-            dimensions after the first flattened, so that every shard sends a Q. Between shards, the gradients are not
-            yet divided, and both act like ``shard``.
+        matrices: with ``shard``, each worker factors its own rows, with all dimensions after the first flattened, so
+            that every shard sends a Q. With ``whole``, the shards factor each matrix together, and each expert of a
+            stack separately, which gives the same result for any number of shards. Only for ``compression.replicas``.
     """
 
     name: str = "powersgd"
@@ -92,7 +92,7 @@ class PowerSGD(Compression):
     alternate: bool = False
     error_feedback: bool = True
     warm_start: bool = True
-    matrices: Literal["shard", "whole"] = "whole"
+    matrices: Literal["shard", "whole"] = "shard"
 
     residuals: ClassVar[tuple[str, ...]] = ("error",)
 
@@ -104,6 +104,22 @@ class PowerSGD(Compression):
     def spans_shards(self) -> bool:
         return self.matrices == "whole"
 
+    def review_slicing(self, parts: int) -> list[str]:
+        if parts == 1 or self.spans_shards:
+            return []
+        line = (
+            f"compression.replicas: {self.name} factors each of the {parts} shards of a matrix on its own, so its "
+            "bytes grow with their number; compression.replicas.matrices=whole factors whole matrices, as published"
+        )
+        return [line]
+
+    def check(self, axis: str) -> None:
+        super().check(axis)
+        if axis == "shards" and self.spans_shards:
+            raise InputError(
+                "got matrices 'whole'; expected no such setting, because gradients are not yet sharded here"
+            )
+
     def takes(self, shape: tuple[int, ...]) -> bool:
         if len(shape) < 2:
             return False
@@ -111,12 +127,8 @@ class PowerSGD(Compression):
         sent = (m + n) * self.rank / (2 if self.alternate else 1)
         return self.rank <= min(m, n) and m * n > self.min_rate * sent
 
-    def _is_joint(self, scatter: bool) -> bool:
-        """Return whether the shards factor a matrix together. Before a reduce-scatter, each still has all of it."""
-        return self.spans_shards and not scatter
-
     def _view(self, link: ReductionContext) -> MatrixView:
-        return MatrixView.from_parameter(link) if self._is_joint(link.scatter) else MatrixView.from_shard(link)
+        return MatrixView.from_parameter(link) if self.spans_shards else MatrixView.from_shard(link)
 
     def init(self, link: ReductionContext, x: Tensor) -> Any:
         view = self._view(link)
@@ -136,7 +148,7 @@ class PowerSGD(Compression):
         length = (view.rows if is_left else view.columns).length
         drawn = normal((length, self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
         factor: Tensor = link.worker.ops.alike(drawn.to(like).expand(*view.batch, -1, -1).contiguous())
-        if is_left and link.real is not None and not self._is_joint(link.scatter):
+        if is_left and link.real is not None and not self.spans_shards:
             factor = torch.where(view.flatten(link.shaped(link.real)).any(-1, keepdim=True), factor, 0)
         return factor
 
@@ -206,7 +218,7 @@ class PowerSGD(Compression):
 
     def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
         layouts = super().describe_state(scatter)
-        if self._is_joint(scatter):
+        if self.spans_shards:
             return layouts | {"left": "warm_start", "right": "warm_start", "lefts": "rows", "rights": "rows"}
         return layouts | {"left": "mean_whole" if scatter else "rows", "right": "warm_start"}
 

@@ -101,7 +101,7 @@ class Reduction:
         mesh = piece.placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
-        if method.spans_shards and axis == "replicas":
+        if method.spans_shards:
             return piece.synced and method.takes(piece.placement.join_slices(piece.full_shape)[-2:])
         rows = piece.rows * (mesh.shards if axis == "shards" else 1)
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)

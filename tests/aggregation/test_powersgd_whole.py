@@ -4,12 +4,13 @@ import pytest
 import torch
 
 import simdist
+from simdist.errors import InputError
 from simdist.planner.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from tests.parallelism.test_resharding import EXPERTS, TEACHER, train
 
-SHARD = {"name": "powersgd", "rank": 2, "min_rate": 0.5, "matrices": "shard"}
+SHARD = {"name": "powersgd", "rank": 2, "min_rate": 0.5}
 WHOLE = {**SHARD, "matrices": "whole"}
 BASE = Scenario.from_dict(
     {
@@ -71,9 +72,12 @@ def test_a_run_equals_its_plan_and_retimes(tmp_path):
     assert retimed.steps.simulated_seconds.iloc[-1] == pytest.approx(planned.times[-1].simulated_seconds, rel=1e-12)
 
 
-@pytest.mark.parametrize(("axis", "alike"), [("replicas", WHOLE), ("shards", SHARD)])
-def test_the_default_factors_whole_matrices_where_they_are_divided(axis, alike):
-    default = {key: value for key, value in WHOLE.items() if key != "matrices"}
-    sent = [plan(override(BASE, {"compression": {axis: method}})).sent for method in (default, alike, SHARD)]
-    assert sent[0] == sent[1]
-    assert (sent[0] == sent[2]) == (axis == "shards")
+@pytest.mark.parametrize(("method", "shards", "noted"), [(SHARD, 4, True), (SHARD, 1, False), (WHOLE, 4, False)])
+def test_the_released_form_is_the_default_and_gets_a_note(method, shards, noted):
+    scenario = Scenario.from_dict({**BASE.to_dict(), "compression": {"replicas": method}})
+    assert any("matrices=whole" in note for note in plan(override(scenario, {"mesh.shards": shards})).notes) == noted
+
+
+def test_the_setting_is_rejected_between_shards():
+    with pytest.raises(InputError, match=r"compression\.shards: got matrices 'whole'"):
+        override(BASE, {"compression.shards": WHOLE})

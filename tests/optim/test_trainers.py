@@ -37,9 +37,7 @@ def check_trainer(ranks, name, run):
     reported = [
         sum(found[name][0]["steps"][step]["reported"].get("replicas", 0) for found in ranks) for step in range(STEPS)
     ]
-    sent = ledger.groupby("step").sent_bytes_total.sum().reindex(range(1, STEPS + 1), fill_value=0).tolist()
-    # In a step with overlapped buckets, each rank also sends a flag of four bytes.
-    assert {real - simulated for real, simulated in zip(reported, sent, strict=True)} <= {0, 4 * len(ranks)}
+    assert reported == ledger.groupby("step").sent_bytes_total.sum().reindex(range(1, STEPS + 1), fill_value=0).tolist()
     for rank, found in enumerate(ranks):
         whole, resumed = (one["steps"] for one in found[name])
         assert (len(whole), len(resumed)) == (STEPS, STEPS - SAVED_STEP)

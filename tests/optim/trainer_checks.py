@@ -39,7 +39,9 @@ METHODS = {
 
 def make_scenario(method, make_model, shards):
     workload = {"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH}
-    return simdist.Scenario(steps=STEPS, workload=workload, mesh={"replicas": 2, "shards": shards}, **METHODS[method])
+    mesh = {"replicas": 2, "shards": shards}
+    # The bytes are counted on one process group for each axis, and buckets would add others.
+    return simdist.Scenario(steps=STEPS, workload=workload, mesh=mesh, overlap="none", **METHODS[method])
 
 
 def load_snippet(name, method):
