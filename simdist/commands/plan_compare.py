@@ -32,15 +32,13 @@ from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.parallel_calls import map_calls
 from simdist.machine.terminal import print_notice
 from simdist.network.flow_solver import load_kernel_ahead
-from simdist.planner.core import RunEstimate, SimulatorCache
+from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import find_crossover, find_margin
-from simdist.planner.latency_curves import trace_latencies
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.ranking import RankedMethod, Ranking, rank_methods
 from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.margins import export_margin
 from simdist.reports.summary_tables.base import format_short
-from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.storage.atomic import write_text_atomically
@@ -102,7 +100,7 @@ def compare_command(
             console.print("", _build_table(ranking, rows, tokens, verbose), "")
         caveats = list_caveats(ranking)
         print(EQUAL_TOKENS_NOTE, *caveats, sep="\n", flush=True)
-        ranking, latencies = _analyze(ranking)
+        ranking = _analyze(ranking)
         crossover = find_crossover(ranking)
         margin = find_margin(ranking)
         details = list_details(ranking, crossover, margin, tokens)
@@ -111,7 +109,7 @@ def compare_command(
         result = {**ranking.to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         result |= export_margin(margin)
         write_json(folder / "plan.json", result)
-        figure, page = write_ranking(ranking, latencies, folder, tokens, answer, [*caveats, *details])
+        figure, page = write_ranking(ranking, folder, tokens, answer, [*caveats, *details])
         study_notes = [] if study is None else _write_study(ranking, study, report_options, given, tokens)
         if ranking.real_size is not None:
             # Importing Matplotlib earlier would delay the headline.
@@ -147,20 +145,15 @@ def _report_progress(name: str, plan: RunEstimate) -> None:
     )
 
 
-def _analyze(ranking: Ranking) -> tuple[Ranking, dict[str, dict[float, list[float]]]]:
-    """Return the ranking with its curves and bottlenecks, and :func:`trace_latencies` of its shown rows, by label."""
-    shown = {row.candidate.label for row in ranking.shown}
-    simulators = SimulatorCache(size=len(ranking.methods))
-
-    def analyze(row: RankedMethod) -> tuple[Mapping[float, float], Bottleneck, dict[float, list[float]]]:
-        return row.curve, row.bottleneck, trace_latencies(row, simulators) if row.candidate.label in shown else {}
-
+def _analyze(ranking: Ranking) -> Ranking:
+    """Return the ranking with its curves and bottlenecks, which are computed on two cores."""
     load_kernel_ahead(_REPLAYS_PER_PLAN)
-    rows, latencies = [], {}
-    for row, found in zip(ranking.methods, map_calls(analyze, ranking.methods, "Other links"), strict=True):
-        curve, bottleneck, latencies[row.candidate.label] = found
-        rows.append(replace_lazily(row, curve=curve, bottleneck=bottleneck))
-    return replace(ranking, methods=tuple(rows)), latencies
+    found = map_calls(lambda row: (row.step_seconds_by_rate, row.bottleneck), ranking.methods, "Other links")
+    rows = (
+        replace_lazily(row, step_seconds_by_rate=seconds, bottleneck=bottleneck)
+        for row, (seconds, bottleneck) in zip(ranking.methods, found, strict=True)
+    )
+    return replace(ranking, methods=tuple(rows))
 
 
 def _build_table(ranking: Ranking, rows: Sequence[RankedMethod], tokens: float | None, verbose: bool) -> Table:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from simdist.commands.plan_ranking_text import (
@@ -15,7 +15,6 @@ from simdist.commands.plan_summary import (
     round_size,
 )
 from simdist.planner.candidates import BASELINE, OWN_METHOD
-from simdist.planner.latency_curves import TOLERANCE, list_latency_factors
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.ranking import CURVE_FACTORS, SHOWN_ROWS, RankedMethod, Ranking
 from simdist.planner.retiming import find_one_way_latency, find_slow_link, find_slowest_rate
@@ -29,17 +28,11 @@ from simdist.storage.atomic import write_text_atomically
 
 
 def write_ranking(
-    ranking: Ranking,
-    latencies: Mapping[str, Mapping[float, Sequence[float]]],
-    folder: Path,
-    tokens: float | None,
-    answer: Sequence[str],
-    notes: Sequence[str],
+    ranking: Ranking, folder: Path, tokens: float | None, answer: Sequence[str], notes: Sequence[str]
 ) -> tuple[Path, Path]:
     """Write ``sweep.yaml``, the figure and the page, and return the paths of the last two.
 
     Args:
-        latencies: by label, the step times of each shown row by latency factor.
         answer, notes: the printed lines on the given link, which the page shows below its table.
     """
     scenario = ranking.scenario
@@ -49,7 +42,7 @@ def write_ranking(
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
     write_text_atomically(folder / "sweep.yaml", sweep.to_yaml())
     page = folder / "ranking.html"
-    write_text_atomically(page, _render_page(ranking, latencies, tokens, answer, notes))
+    write_text_atomically(page, _render_page(ranking, tokens, answer, notes))
     return _save_figure(ranking, folder), page
 
 
@@ -90,44 +83,31 @@ def _measure_pass_days(method: RankedMethod) -> float:
     return method.plan.utilisation * method.plan.count_days(1)
 
 
-def _render_page(
-    ranking: Ranking,
-    times: Mapping[str, Mapping[float, Sequence[float]]],
-    tokens: float | None,
-    headline: Sequence[str],
-    notes: Sequence[str],
-) -> str:
-    """Return a self-contained page, with sliders for the slow links' bandwidth and latency."""
+def _render_page(ranking: Ranking, tokens: float | None, headline: Sequence[str], notes: Sequence[str]) -> str:
+    """Return a self-contained page, with a slider for the slow links' bandwidth."""
     scenario = ranking.scenario
     budget = tokens or DEFAULT_TOKENS
     rate, _ = find_slow_link(scenario)
     latency = find_one_way_latency(scenario)
     upload, is_upload = find_slowest_rate(scenario)
-    latencies = list_latency_factors(scenario)
     methods = [
         {
             "name": name_row(method, ranking),
             "options": "" if method is ranking.one_site else format_options(method.settings),
             "memory": round_size(method.plan.memory.reserved()),
             "days_per_second": method.plan.count_days(budget) / method.plan.step_seconds,
-            "seconds": [times[method.candidate.label][factor] for factor in latencies],
+            "seconds": [*method.step_seconds_by_rate.values()],
         }
         for method in ranking.shown
     ]
     data = {
         "methods": methods,
         "bandwidths": [_describe_rates(rate, upload if is_upload else None, factor) for factor in CURVE_FACTORS],
-        "latencies": [format_time(float(f"{latency * factor:.3g}")) for factor in latencies],
-        "given": [CURVE_FACTORS.index(1.0), latencies.index(1.0)],
+        "latency": format_time(float(f"{latency:.3g}")),
+        "given": CURVE_FACTORS.index(1.0),
         "budget": f"{format_count(budget)} {ranking.baseline.counted[1]}",
     }
-    values = {
-        "title": name_model(scenario),
-        "headline": headline,
-        "notes": notes,
-        "premise": EQUAL_TOKENS_NOTE,
-        "tolerance": TOLERANCE,
-    }
+    values = {"title": name_model(scenario), "headline": headline, "notes": notes, "premise": EQUAL_TOKENS_NOTE}
     notices = [difference.describe("--set") for difference in ranking.differences]
     notices += [f"On your link: {line}" for line in describe_reversals(ranking)]
     notices += [f"On your link: {headline[0]}"] * bool(ranking.faster_alone)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from simdist.planner.ranking import RankedMethod, Ranking
+from simdist.planner.ranking import Ranking
 from simdist.planner.retiming import find_slow_link, find_slowest_rate, retime_step, scale_slow_links
 from simdist.reports.compare.margins import Margin, measure_margin
 from simdist.timing.compute.uncertainty import find_compute_range
@@ -39,7 +39,7 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
     own, _ = find_slow_link(plan.scenario)
     # Each point is the factor by which the links are slowed, and the step time, slowest first.
     # Step time is convex in 1 / bandwidth, so the secant method approaches the crossover from the slow side.
-    points = [(own / rate, seconds) for rate, seconds in list_step_seconds(method).items() if seconds > target]
+    points = [(own / rate, seconds) for rate, seconds in method.step_seconds_by_rate.items() if seconds > target]
     if len(points) < 2:
         points = [(_MAX_FACTOR, simulate(_MAX_FACTOR)), (_MAX_FACTOR / 2, simulate(_MAX_FACTOR / 2))]
     for _ in range(_MAX_SIMULATIONS):
@@ -64,13 +64,7 @@ def find_margin(ranking: Ranking) -> Margin | None:
     curves = {}
     for method in ranking.rivals:
         days_per_second = method.plan.count_days(1) / method.plan.step_seconds
-        if curve := list_step_seconds(method):
-            curves[method.candidate.label] = {one: seconds * days_per_second for one, seconds in curve.items()}
+        curve = method.step_seconds_by_rate
+        curves[method.candidate.label] = {one: seconds * days_per_second for one, seconds in curve.items()}
     winners = [method.candidate.label for method in ranking.tied]
     return measure_margin(curves, winners, rate, rate) if winners[0] in curves else None
-
-
-def list_step_seconds(method: RankedMethod) -> dict[float, float]:
-    """Return a method's step time at the ascending bandwidths of its curve."""
-    useful = method.plan.utilisation * method.plan.step_seconds
-    return {rate: useful / utilization for rate, utilization in sorted(method.curve.items()) if utilization}

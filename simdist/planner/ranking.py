@@ -78,8 +78,8 @@ class RankedMethod:
     """The estimates for one method.
 
     Attributes:
-        curve: compute utilization by the rate of the slow links in bit/s. It is computed when it is first read, like
-            ``bottleneck``.
+        step_seconds_by_rate: the step time by the rate of the slow links in bit/s, in ascending order. It is computed
+            when it is first read, like ``bottleneck``.
         break_even_token_factor: how many times the tokens of AdamW on one site, at the same global batch, the method
             processes in the same time. It beats one site if it needs fewer to reach the same loss. None if no such run
             fits in memory.
@@ -90,7 +90,7 @@ class RankedMethod:
     candidate: Candidate
     plan: RunEstimate
     target: TargetSetting | None
-    curve: LazyField[Mapping[float, float]] = LazyField()
+    step_seconds_by_rate: LazyField[Mapping[float, float]] = LazyField()
     bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
     fit: MemoryFit | None = None
@@ -100,6 +100,12 @@ class RankedMethod:
     def layout(self) -> dict[str, Any]:
         """The overrides of the chosen layout; empty if that is the scenario's own, or none fits in memory."""
         return {key: value for key, value in self._fitted.items() if key != CONNECTIONS_KEY}
+
+    @property
+    def curve(self) -> dict[float, float]:
+        """The compute utilization by the rate of the slow links in bit/s."""
+        useful = self.plan.utilisation * self.plan.step_seconds
+        return {rate: useful / seconds for rate, seconds in self.step_seconds_by_rate.items()}
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -336,11 +342,6 @@ def _build_row(
     scenario = estimate.scenario
     shared = simulators.get_shared(scenario)
 
-    def trace_utilization() -> Mapping[float, float]:
-        useful = estimate.utilisation * estimate.step_seconds
-        rate, _ = find_slow_link(scenario)
-        return {rate * factor: useful / seconds for factor, seconds in trace_step_seconds(estimate, shared).items()}
-
     def find_bottleneck() -> Bottleneck:
         return load_or_compute(Bottleneck, scenario, "bottleneck", lambda: estimate._find_bottleneck(shared))
 
@@ -350,7 +351,8 @@ def _build_row(
         target = TargetSetting(
             key, value, value if estimate.utilisation >= (utilization or 0) else None, estimate.utilisation
         )
-    return RankedMethod(candidate, estimate, target, Deferred(trace_utilization), Deferred(find_bottleneck), fit=fit)
+    seconds = Deferred(lambda: trace_step_seconds(estimate, shared, find_slow_link(scenario)[0]))
+    return RankedMethod(candidate, estimate, target, seconds, Deferred(find_bottleneck), fit=fit)
 
 
 def _add_one_site(
@@ -388,14 +390,15 @@ def _describe_method(scenario: Scenario) -> tuple[object, ...]:
     return optimizer, scenario.schedule, scenario.compression, scenario.codecs, scenario.mesh.shape, scenario.accumulate
 
 
-def trace_step_seconds(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
-    """Return a plan's step time at each of :data:`CURVE_FACTORS` times the bandwidth of its slow links."""
+def trace_step_seconds(estimate: RunEstimate, shared: SharedResults, rate: float) -> Mapping[float, float]:
+    """Return a plan's step time by bandwidth, at each of :data:`CURVE_FACTORS` times the ``rate`` of its slow links."""
     scenario = estimate.scenario
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
-        return dict.fromkeys(CURVE_FACTORS, estimate.step_seconds)
+        return {rate * factor: estimate.step_seconds for factor in CURVE_FACTORS}
 
     def simulate(factor: float) -> float:
         return retime_step(estimate, scale_slow_links(scenario, factor), shared)
 
     curve = BandwidthCurve(simulate, {1.0: estimate.step_seconds}, CURVE_TOLERANCE)
-    return load_or_compute(dict[float, float], scenario, "curve", lambda: curve.tabulate(CURVE_FACTORS))
+    by_factor = load_or_compute(dict[float, float], scenario, "curve", lambda: curve.tabulate(CURVE_FACTORS))
+    return {rate * factor: seconds for factor, seconds in by_factor.items()}

@@ -117,8 +117,7 @@ def compare_plans(
         if not estimate.memory.fits():
             left_out[label] = f"it needs {format_size(estimate.memory.reserved())} of memory per GPU"
             return
-        by_factor = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario))
-        curve = {bandwidth * factor: seconds for factor, seconds in by_factor.items()}
+        curve = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario), bandwidth)
         if connections := estimate.scenario.network.parallel_connections:  # they may matter only on other links
             settings[CONNECTIONS_KEY] = connections
         sizes = estimate.bottleneck_bytes_per_step or 0.0, estimate.memory.reserved()

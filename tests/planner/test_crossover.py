@@ -31,7 +31,7 @@ def find(monkeypatch):
             plan=SimpleNamespace(
                 scenario=scenario, memory=memory, step_seconds=step, utilisation=0.5 / step, _graphs={}
             ),
-            curve={rate: 0.5 / seconds(rate) for rate in rates},
+            step_seconds_by_rate={rate: seconds(rate) for rate in sorted(rates)},
             break_even_token_factor=alone and alone / step,
         )
         one_site = object()

@@ -102,7 +102,6 @@ def test_a_policy_that_holds_back_one_method_is_named_in_every_output(select, mo
     select("Orth-Dion")
     labels = []
     monkeypatch.setattr(style, "save_figure", lambda figure, path: labels.append(figure.axes[0].get_xlabel()) or [path])
-    monkeypatch.setattr(plan_compare, "trace_latencies", lambda *_: {0.1: [], 1: [], 10: []})
     scenario = build("10Gbit/s,up=1Gbit/s,1us", **{"overlap.policy": "fsdp", "workload.batch": 256})
     result = plan_compare.compare_command({"model": scenario}, None, None, tmp_path, None, verbose=True)
     [difference] = result["unequal_conditions"]

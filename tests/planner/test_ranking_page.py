@@ -1,4 +1,4 @@
-"""What ``simdist plan --compare`` shows first, and its page with sliders for bandwidth and latency."""
+"""What ``simdist plan --compare`` shows first, and its page with a slider for the bandwidth."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from simdist.machine import parallel_calls
 from simdist.planner import ranking
 from simdist.planner.core import plan
 from simdist.planner.families import ADAMW
-from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scale_latency
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from tests.planner.few_families import BY_LABEL, keep_families
 from tests.reports.page.test_browser import page
@@ -29,9 +27,8 @@ POWERSGD = BY_LABEL["PowerSGD"]
 FAMILIES = ADAMW, replace(BY_LABEL["Muon"], label=NAME), replace(POWERSGD, ladder=POWERSGD.ladder[:1])
 
 
-def build(link, cluster=None):
-    layout = SiteLayout(None if cluster else 2, None if cluster else 1, link, parse_cluster(cluster))
-    (scenario,) = build_plan_scenarios("gpt2-124m", SMALL, {}, layout).values()
+def build(link):
+    (scenario,) = build_plan_scenarios("gpt2-124m", SMALL, {}, SiteLayout(2, 1, link)).values()
     return scenario
 
 
@@ -48,17 +45,17 @@ def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
     text = (tmp_path / "out" / "ranking.html").read_text()
     assert NAME not in text
     data = json.loads(re.search(r'id="data">(.*?)</script>', text)[1])
-    assert data["latencies"] == ["300us", "3ms", "30ms"]
+    assert data["latency"] == "3ms"
     assert data["bandwidths"][::4] == ["10Mbit/s", "1Gbit/s", "100Gbit/s"]
-    assert data["given"] == [4, 1]
+    assert data["given"] == 4
     rows = {row["name"]: row for row in data["methods"]}
     (expected,) = (row for row in result["methods"] if row["method"] == "PowerSGD")
     row = rows["PowerSGD (rank 1/16)"]
-    assert row["seconds"][1][4] * row["days_per_second"] == pytest.approx(expected["days"])
-    for latency, bandwidth in ((0, 6), (2, 2), (2, 4), (2, 6)):
-        scenario = build(f"{data['bandwidths'][bandwidth]},{data['latencies'][latency]}")
+    assert row["seconds"][4] * row["days_per_second"] == pytest.approx(expected["days"])
+    for bandwidth in (0, 2, 6):
+        scenario = build(f"{data['bandwidths'][bandwidth]},3ms")
         seconds = plan(vary_scenario(scenario, expected["settings"])).step_seconds
-        assert row["seconds"][latency][bandwidth] == pytest.approx(seconds, rel=TOLERANCE)
+        assert row["seconds"][bandwidth] == pytest.approx(seconds, rel=ranking.CURVE_TOLERANCE)
 
 
 def test_the_answer_and_the_table_precede_every_curve_and_bottleneck(compare, monkeypatch, capsys):
@@ -75,27 +72,16 @@ def test_the_answer_and_the_table_precede_every_curve_and_bottleneck(compare, mo
     assert re.match(r"Fastest: .* per step.*\nPowerSGD .*equal tokens", capsys.readouterr().out, re.DOTALL)
 
 
-def test_each_sites_latency_is_scaled():
-    scenario = build("1Gbit/s", ["h100,1ms", "h100,4ms"])
-    assert scale_latency(scenario, 10).network.latencies == pytest.approx((0.01, 0.04))
-    assert list_latency_factors(build("1Gbit/s,0ms")) == (1.0,)
-
-
 @pytest.mark.slow
 @pytest.mark.exhaustive(keep=["375"])
 @pytest.mark.parametrize("width", [1280, 375])
-def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):
+def test_the_slider_reorders_the_ranking(compare, tmp_path, page, width):
     compare()
     page.set_viewport_size({"width": width, "height": 740})
     page.goto((tmp_path / "out" / "ranking.html").as_uri())
     assert NAME in page.inner_text("#ranking")
-    bandwidth, latency = page.locator("#sliders input").all()
-    for rate, delay, link, compression_wins in (
-        ("0", "2", "10Mbit/s and 30ms", True),
-        ("8", "0", "100Gbit/s and 300us", False),
-    ):
-        bandwidth.fill(rate)
-        latency.fill(delay)
+    for stop, link, compression_wins in (("0", "10Mbit/s and 3ms", True), ("8", "100Gbit/s and 3ms", False)):
+        page.fill("#sliders input", stop)
         first, *_ = names = page.locator("#ranking td.text").all_inner_texts()
         assert (names.index("PowerSGD (rank 1/16)") < names.index(NAME)) == compression_wins
         assert page.inner_text("#conclusion").startswith(f"At {link}, {first} is first")
