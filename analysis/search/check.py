@@ -29,7 +29,10 @@ from simdist.studies.neighbors import choose_neighbors
 PLANS = Path(__file__).with_name("plans.json")
 #: By model, the GPUs at each of the four sites.
 MODELS = {"llama3.2-3b": (8, "h100"), "llama3.2-1b": (4, "a100")}
-LINKS = ("500Mbit/s,25ms", "1Gbit/s,25ms", "2Gbit/s,25ms", "5Gbit/s,25ms", "10Gbit/s,5ms", "100Gbit/s,1ms")
+LINKS = (
+    *("500Mbit/s,25ms", "1Gbit/s,25ms", "2Gbit/s,25ms", "5Gbit/s,25ms", "10Gbit/s,5ms", "100Gbit/s,1ms"),
+    *("25Gbit/s,2ms", "50Gbit/s,1ms", "200Gbit/s,1ms"),  # the second series
+)
 ALONE = ", one site"
 #: Times are days for this many tokens.
 TOKENS = 100e9
@@ -58,7 +61,7 @@ def plan_case(model: str, link: str) -> dict[str, Any]:
         "days": days,
         "within_site": within_site,
         "first": "AdamW" + ALONE if first is ranking.one_site else first.candidate.name,
-        "ladders": {one.name: [step.name for step in list_ladder(one, estimate)] for one in contenders},
+        "ladders": {one.name: [step.name for step in list_ladder(one, ranking.search)] for one in contenders},
         "least": {one.name: get_least_multiplier(one) for one in contenders},
     }
 

@@ -31,12 +31,12 @@ def train(family: str, knobs: Knobs, changes: Mapping[str, Any]) -> float:
     return loss
 
 
-def search_rate(family: str, knobs: Knobs, start: float, changes: Mapping[str, Any]) -> None:
+def search_rate(family: str, knobs: Knobs, start: float, changes: Mapping[str, Any], key: str = "optimizer.lr") -> None:
     """Try rates at factors of two around ``start``, until the best is at no edge."""
     losses: dict[float, float] = {}
     rates = [start / 2, start, 2 * start]
     while rates:
-        losses |= {rate: train(family, knobs, {**changes, "optimizer.lr": rate}) for rate in rates}
+        losses |= {rate: train(family, knobs, {**changes, key: rate}) for rate in rates}
         best = min(losses, key=losses.__getitem__)
         rates = [rate for rate in (best / 2, 2 * best) if rate not in losses]
 
@@ -47,6 +47,7 @@ def main() -> None:
     search_rate("Muon", Knobs(), 0.01, ONE_REPLICA)
     search_rate("Orth-Dion", Knobs(rank=1 / 4), 0.02, ONE_REPLICA)
     search_rate("DeMo", Knobs(k=32), 0.002, {})
+    search_rate("SparseLoCo", Knobs(every=8), 1.0, {}, "schedule.outer.lr")
     for family in ("Streaming Muon", "MuLoCo"):
         for momentum in (0.3, 0.6, 0.9):
             train(family, Knobs(every=6, bits=2), {"schedule.outer.momentum": momentum})

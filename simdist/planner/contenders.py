@@ -14,7 +14,8 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.planner.candidates import BASELINE, OWN_METHOD
-from simdist.planner.families import ADAMW, MUON, ORTH_DION, ModelShape, Setting
+from simdist.planner.families import ADAMW, ENCODED, MUON, ORTH_DION, ModelShape, Setting
+from simdist.planner.family_search import FamilySearch
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import list_fixed_settings
@@ -35,10 +36,11 @@ REACH = 2
 #: The plausible token multipliers, from the least of each optimizer, or else 1, to the most of any.
 _LEAST_MULTIPLIERS = {"muon": 0.5, "orth_dion": 0.5}
 _MOST_MULTIPLIER = 2.0
-#: The toy's learning rates. Each is the best on a grid of factors of two, as is the momentum of a grid of three.
+#: The toy's learning rates. Each is the best on a grid of factors of two.
 TOY_RATES = {"adamw": 0.01, "muon": 0.02, "orth_dion": 0.08, "signum": 0.008}
-TOY_OUTER_MOMENTUM = 0.6
-_OUTER_MOMENTUM = "schedule.outer.momentum"
+#: One setting of each outer optimizer is tuned: its momentum on a grid of three, or else its learning rate.
+_TOY_OUTER_MOMENTUM = {"schedule.outer.momentum": 0.6}
+_TOY_OUTER_RATE = {"schedule.outer.lr": 0.25}
 #: The rank at which a low-rank optimizer has its rate. An update's norm grows with the square root of its rank.
 _TUNED_RANK = 1 / 4
 _WORKLOAD = ByteGPT(width=64, heads=2, context=32, mlp="relu2")
@@ -72,9 +74,9 @@ def choose_contenders(
         return get_least_multiplier(setting) * estimate(setting)
 
     def shorten(setting: Setting) -> Setting:
-        while setting.knobs.every > longest and (milder := setting.move(-1)):
-            setting = milder
-        return setting
+        if setting.knobs.every <= longest:
+            return setting
+        return [one for one in setting.family.settings if one.knobs.every <= longest][-1]
 
     limit = min(one_site, estimate(ADAMW.settings[0]), _MOST_MULTIPLIER * estimate(fitted[0]))
     favorites = [fitted[0], min(fitted, key=estimate_least)]
@@ -87,10 +89,16 @@ def choose_contenders(
     return [*dict.fromkeys([*references, promising, *plausible])][:MAX_CONTENDERS]
 
 
-def list_ladder(setting: Setting, estimate: Callable[[Setting], float]) -> list[Setting]:
-    """Return a setting among its neighbors within :data:`REACH` that can be planned, the mildest first."""
-    moved = (setting.move(steps) for steps in range(-REACH, REACH + 1))
-    return [one for one in moved if one is not None and estimate(one) < math.inf]
+def list_ladder(setting: Setting, search: FamilySearch) -> list[Setting]:
+    """Return a setting among its neighbors within :data:`REACH` that can be planned, the mildest first.
+
+    The neighbors of a plain optimizer are all its encodings.
+    """
+    settings = search.list_settings(setting.family)
+    index = settings.index(setting)
+    ladder = settings[max(0, index - REACH) : index + REACH + 1]
+    ladder += search.list_settings(ENCODED[setting.family]) if setting.family in ENCODED else []
+    return [one for one in ladder if search.estimate_days(one) < math.inf]
 
 
 def describe_toy_method(setting: Setting, shape: ModelShape) -> dict[str, Any]:
@@ -103,8 +111,7 @@ def describe_toy_method(setting: Setting, shape: ModelShape) -> dict[str, Any]:
         optimizer["auxiliary"] = {**optimizer["auxiliary"], "lr": TOY_RATES["adamw"]}
     if setting.knobs.every > 1:
         scenario = Scenario(workload=_WORKLOAD, optimizer=optimizer, schedule=overrides["schedule"])
-        if scenario.to_dict()["schedule"]["outer"].get("momentum"):
-            overrides[_OUTER_MOMENTUM] = TOY_OUTER_MOMENTUM
+        overrides |= _TOY_OUTER_MOMENTUM if scenario.to_dict()["schedule"]["outer"].get("momentum") else _TOY_OUTER_RATE
     return overrides
 
 
@@ -136,7 +143,7 @@ def build_study(
         settings = [*settings[: MAX_CONTENDERS - 1], *configured]
     settings = settings[: MAX_CONTENDERS - bool(own)]
     intervals = [*(one.knobs.every for one in settings), getattr(ranking.scenario.schedule, "every", 1) if own else 1]
-    neighbors = {setting: list_ladder(setting, search.estimate_days) for setting in settings}
+    neighbors = {setting: list_ladder(setting, search) for setting in settings}
     cycle = math.lcm(*(one.knobs.every for ladder in neighbors.values() for one in ladder))
     steps = math.ceil(max(MIN_STEPS, FEW_ROUNDS * max(intervals)) / cycle) * cycle
     base = describe_toy(cluster) | {"steps": steps}
@@ -150,8 +157,9 @@ def build_study(
         for one in neighbors[setting]:
             overrides = describe_toy_method(one, search.shape)
             real = vary_scenario(cluster, search.build_candidate(one).settings)
-            planned[one.name] = _list_planned_values(real, vary_scenario(toy, overrides))
-            planned[one.name].pop(_OUTER_MOMENTUM, None)  # the answer keeps the one that was measured
+            values = _list_planned_values(real, vary_scenario(toy, overrides))
+            # The answer keeps the outer optimizer that was measured.
+            planned[one.name] = {key: x for key, x in values.items() if not key.startswith("schedule.outer.")}
             changes = {key: overrides.get(key) for key in first | overrides if overrides.get(key) != first.get(key)}
             step = {"label": one.name, "step_seconds": seconds * search.estimate_days(one)}
             ladders[setting.name].append(step | {"least_multiplier": get_least_multiplier(one), "changes": changes})
@@ -188,7 +196,7 @@ def _describe_own_method(scenario: Scenario, shape: ModelShape) -> dict[str, Any
     if data["optimizer"].get("auxiliary"):
         overrides["optimizer.auxiliary.lr"] = TOY_RATES["adamw"]
     if data["schedule"].get("outer", {}).get("momentum"):
-        overrides[_OUTER_MOMENTUM] = TOY_OUTER_MOMENTUM
+        overrides |= _TOY_OUTER_MOMENTUM
     if scenario.schedule.sends_models:
         overrides["wire.params"] = scenario.codecs["params"]
     ranks = dict(text.split("=", 1) for text in list_fixed_settings(scenario))

@@ -122,11 +122,6 @@ class Setting(NamedTuple):
         overrides = self.family.build(self.knobs, shape)
         return {**overrides, "optimizer": {**self.family.optimizer, **overrides.get("optimizer", {})}}
 
-    def move(self, steps: int) -> Setting | None:
-        """Return the setting that is ``steps`` stronger on the ladder, or milder if negative; None beyond its ends."""
-        index = self.family.ladder.index(self.knobs) + steps
-        return Setting(self.family, self.family.ladder[index]) if 0 <= index < len(self.family.ladder) else None
-
 
 def _encode(bits: int, **options: float) -> dict[str, Any] | None:
     return {"name": "error_feedback", "codec": _CODECS[bits], **options} if bits < 16 else None
@@ -203,14 +198,15 @@ _LOCAL = (Knobs(4), Knobs(4, bits=4), Knobs(8, bits=4), *(Knobs(every, bits=2) f
 
 ADAMW = Family("AdamW", _ADAMW, (Knobs(),), _build_encoded, within_replica=(Knobs(),))
 MUON = Family("Muon", _MUON, (Knobs(),), _build_encoded, within_replica=(Knobs(),))
+#: The families that continue a plain optimizer's ladder, by encoding its gradients.
+ENCODED = {one: Family(f"Encoded {one.label}", one.optimizer, _ENCODED, _build_encoded) for one in (ADAMW, MUON)}
 _RANKS = tuple(Knobs(rank=1 / n) for n in (4, 8, 16))
 ORTH_DION = Family("Orth-Dion", _ORTH_DION, _LOW_RANK, _build_orth_dion, "optimizer.rank_fraction", _RANKS)
 FAMILIES = (
     ADAMW,
     MUON,
     ORTH_DION,
-    Family("Encoded AdamW", _ADAMW, _ENCODED, _build_encoded),
-    Family("Encoded Muon", _MUON, _ENCODED, _build_encoded),
+    *ENCODED.values(),
     Family("PowerSGD", _ADAMW, _POWERSGD, _build_powersgd, "compression.replicas.rank"),
     Family("DeMo", _SIGNUM, tuple(Knobs(k=k) for k in (32, 16, 8)), _build_demo, "compression.replicas.k"),
     Family("DiLoCo", _ADAMW, _LOCAL, _build_diloco, "schedule.every"),

@@ -17,7 +17,7 @@ MIN_SAVING = 0.03
 
 
 def choose_neighbors(ladders: Collection[Sequence[LadderStep]], multipliers: Mapping[str, float]) -> list[str]:
-    """Return the untrained neighbors of each ladder's best setting that could beat the fastest of all.
+    """Return the nearest untrained settings on either side of each ladder's best that could beat the fastest of all.
 
     A stronger setting is taken to need no fewer tokens than that best. A milder one is taken to need no fewer than any
     trained setting, or than its ``least_multiplier``.
@@ -30,9 +30,10 @@ def choose_neighbors(ladders: Collection[Sequence[LadderStep]], multipliers: Map
     labels = []
     for ladder, best in ((ladder, min(own)[1]) for ladder, own in zip(ladders, times, strict=True) if own):
         own = multipliers[ladder[best].label]
-        least = {best - 1: min(own, max(ladder[best].least_multiplier, min(multipliers.values()))), best + 1: own}
-        labels += [one.label for at, one in enumerate(ladder) if at in least and least[at] * one.step_seconds < limit]
-    return [label for label in labels if label not in multipliers]
+        least = min(own, max(ladder[best].least_multiplier, min(multipliers.values())))
+        for side, multiplier in (ladder[:best][::-1], least), (ladder[best + 1 :], own):
+            labels += [one.label for one in side if multiplier * one.step_seconds < limit][:1]
+    return [label for label in dict.fromkeys(labels) if label not in multipliers]
 
 
 def choose_next_methods(study: StudySettings, out: Path) -> list[str]:

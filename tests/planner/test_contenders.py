@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +16,8 @@ from simdist.optim import build_optimizer
 from simdist.planner.candidates import BASELINE, OWN_METHOD, Candidate
 from simdist.planner.contenders import build_study, choose_contenders, describe_toy, describe_toy_method, list_ladder
 from simdist.planner.core import plan
-from simdist.planner.families import ADAMW, FAMILIES, ModelShape
+from simdist.planner.families import ADAMW, FAMILIES, ORTH_DION, Knobs, ModelShape, Setting
+from simdist.planner.family_search import FamilySearch
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.site_spans import measure_spans
 from simdist.reports.compare.comparison import compare
@@ -55,6 +57,7 @@ def rank(days, settings=None, **layout):
 
     search = SimpleNamespace(shape=shape, estimate_days=lambda one: days.get(one.name, 5.0))
     search.build_candidate = build_candidate
+    search.list_settings = partial(FamilySearch.list_settings, SimpleNamespace(_scenario=cluster))
     rows = [*map(build_row, sorted(days, key=days.get))]
     baseline = SimpleNamespace(global_batch=10)
     return SimpleNamespace(
@@ -138,8 +141,20 @@ def test_the_contenders_are_the_references_and_the_settings_that_could_be_fastes
 
 
 def test_a_ladder_has_two_neighbors_on_either_side_unless_they_cannot_be_planned():
-    ladder = list_ladder(SETTINGS["SparseLoCo (every 16)"], lambda one: math.inf if one.knobs.every == 12 else 1.0)
+    ladder = list_ladder(SETTINGS["SparseLoCo (every 16)"], rank({"SparseLoCo (every 12)": math.inf}).search)
     assert [one.knobs.every for one in ladder] == [8, 16, 24, 32]
+
+
+def test_the_ladder_of_a_plain_optimizer_continues_with_its_encodings():
+    ladder = list_ladder(SETTINGS["Muon"], rank({"Encoded Muon (1-bit, low-rank tables)": math.inf}).search)
+    assert [one.name for one in ladder] == ["Muon", *(f"Encoded Muon ({bits}-bit)" for bits in (8, 4, 1))]
+
+
+def test_the_ladders_on_one_replica_have_only_the_settings_that_apply_to_it():
+    search = rank({}, {"mesh.replicas": 1}).search
+    ladder = list_ladder(Setting(ORTH_DION, Knobs(rank=1 / 8)), search)
+    assert [one.name for one in ladder] == [f"Orth-Dion (rank 1/{divisor})" for divisor in (4, 8, 16)]
+    assert list_ladder(SETTINGS["Muon"], search) == [SETTINGS["Muon"]]
 
 
 @pytest.mark.parametrize(("every", "steps"), [(8, 1200), (24, 2400), (96, 9600)])
@@ -157,7 +172,7 @@ def test_every_contender_has_its_rounds_and_no_clock_of_its_own(every, steps):
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", [LOW_RANK, *(one.settings[len(one.ladder) // 2].name for one in FAMILIES[3:])])
+@pytest.mark.parametrize("name", ["Muon", LOW_RANK, *(one.settings[len(one.ladder) // 2].name for one in FAMILIES[3:])])
 def test_a_neighbor_trains_its_own_setting_and_is_planned_as_in_the_ranking(name):
     ranked = rank({name: 1.0, "AdamW": 60.0})
     study = simdist.StudySettings(**build_study(ranked))
@@ -170,7 +185,7 @@ def test_a_neighbor_trains_its_own_setting_and_is_planned_as_in_the_ranking(name
         assert toy == vary_scenario(study.base, describe_toy_method(setting, ranked.search.shape))
         assert toy.steps % toy.schedule.cycle == 0
         carried = carry_settings(toy.to_dict(), ranked.scenario, 1) | study.scaled_from.methods[label]
-        measured = {key: value for key, value in study.methods[label].items() if key == "schedule.outer.momentum"}
+        measured = {key: value for key, value in study.methods[label].items() if key.startswith("schedule.outer.")}
         real, row = (
             vary_scenario(ranked.scenario, one).to_dict()
             for one in (carried, ranked.search.build_candidate(setting).settings | measured)
@@ -192,11 +207,12 @@ def test_a_real_job_can_train_every_family(family):
     assert not torch.equal(model[1].weight, before)
 
 
-def test_a_lower_rank_gets_a_higher_rate_and_outer_momentum_is_the_toys():
+def test_a_lower_rank_gets_a_higher_rate_and_the_outer_optimizer_is_the_toys():
     names = ("Orth-Dion (rank 1/4)", "Orth-Dion (rank 1/16, 4-bit)", "MuLoCo (every 4)", "SparseLoCo (every 4)")
     methods = [describe_toy_method(SETTINGS[name], ModelShape(768)) for name in names]
     assert [one["optimizer"]["lr"] for one in methods] == [0.08, 0.16, 0.02, 0.01]
     assert [one.get("schedule.outer.momentum") for one in methods] == [None, None, 0.6, None]
+    assert [one.get("schedule.outer.lr") for one in methods] == [None, None, None, 0.25]
 
 
 def test_the_users_method_is_one_of_six_and_is_tuned_at_its_fraction_of_the_width():

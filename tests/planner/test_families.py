@@ -59,11 +59,6 @@ def test_each_rung_sends_less_than_the_one_before(family):
     assert all(milder > stronger for milder, stronger in pairwise(sent))
 
 
-def test_a_setting_moves_along_its_ladder():
-    first, second, last = BY_LABEL["DeMo"].settings
-    assert [second.move(steps) for steps in (-2, -1, 1, 2)] == [None, first, last, None]
-
-
 @pytest.mark.parametrize("label", ["Orth-Dion", "Encoded Muon"])
 @pytest.mark.parametrize(
     ("shape", "low_rank", "expected"),

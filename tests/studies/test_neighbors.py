@@ -32,3 +32,10 @@ def test_only_neighbors_that_could_beat_the_fastest_are_added(multipliers, expec
 def test_a_milder_setting_needs_the_least_tokens_of_its_optimizer(least, own, expected):
     ladder = [step.model_copy(update={"least_multiplier": least}) for step in LADDERS[1]]
     assert choose_neighbors([ladder], {"Muon": 0.5, "every 16": own}) == expected
+
+
+def test_a_setting_that_cannot_win_is_skipped_for_a_stronger_one_that_can():
+    seconds = {"Muon": 9.0, "8-bit": 4.0, "4-bit": 1.5, "1-bit": 1.0}
+    ladder = [LadderStep(label=label, step_seconds=one) for label, one in seconds.items()]
+    local = [LadderStep(label="Local", step_seconds=1.0)]
+    assert choose_neighbors([ladder, ladder, local], {"Muon": 0.5, "Local": 1.0}) == ["4-bit"]
