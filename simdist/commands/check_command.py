@@ -86,6 +86,12 @@ def _check_file(path: str, overrides: Sequence[str]) -> str:
     return "\n".join(summaries) + _ALL_SETTINGS + text.partition(_ALL_SETTINGS)[2]
 
 
+def shorten_for_terminal(text: str) -> str:
+    """Return the comments of :func:`check_command`, which its hundreds of settings would scroll off the screen."""
+    comments, has_settings, _ = text.partition(_ALL_SETTINGS)
+    return f"{comments}\n# Add --verbose for all settings, with their defaults." if has_settings else text
+
+
 def _format(comments: Iterable[str], yaml: str) -> str:
     return "\n".join(comments) + _ALL_SETTINGS + yaml.rstrip("\n")
 
@@ -96,7 +102,7 @@ def _select_changes(settings: BaseModel, plain: Mapping[str, Any]) -> dict[str, 
     for key, field in type(settings).model_fields.items():
         value = getattr(settings, key)
         default = field.get_default(call_default_factory=True, validated_data={})
-        if key not in plain or value == default:
+        if key not in plain or key not in settings.model_fields_set or value == default:
             continue
         if isinstance(default, BaseModel) and plain[key] == to_plain_data(default, KINDS):  # it inherits a value
             continue

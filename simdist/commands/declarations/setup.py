@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
@@ -50,19 +51,20 @@ def check(
     changes: options.SET = None,
     network: options.NETWORK = None,
     engine: options.ENGINE = None,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Print all settings in a terminal too.")] = False,
     as_json: options.JSON = False,
     trust: Annotated[bool, typer.Option("--trust", help="Load code stored with a saved scenario.")] = False,
 ) -> dict[str, Any]:
-    """Validate a scenario and print it with defaults filled in.
+    """Validate a scenario and summarize it. A file or pipe also gets all settings.
 
     Without --set, the file's sweep() and study() are validated too. Code named by a YAML file or run folder is loaded
     only with --trust; otherwise the saved settings are printed.
     """
-    from simdist.commands.check_command import check_command
+    from simdist.commands.check_command import check_command, shorten_for_terminal
     from simdist.files.yaml_io import parse_yaml
 
     text = check_command(scenario, collect_overrides(prepend_network(network, changes), engine), trust)
-    typer.echo(text)
+    typer.echo(shorten_for_terminal(text) if sys.stdout.isatty() and not verbose else text)
     found: dict[str, Any] = parse_yaml(text, "the scenario")
     return found
 
