@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from simdist.errors import InputError, suggest
-from simdist.machine.terminal import get_width, wrap
+from simdist.machine.terminal import get_prose_width, get_width, wrap
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.losses_in_time import list_timed_methods, parse_time_limit
 from simdist.reports.compare.warnings import list_target_caveats
@@ -249,7 +249,7 @@ def export_csv(found: Sequence[Table], folder: Path | None) -> dict[Path, bytes]
 
 
 def _print_summary(comparison: Comparison, verbose: bool, omitted: Collection[str] = ()) -> None:
-    _print_conclusion(state_conclusion(comparison, verbose, omitted).splitlines())
+    _print_conclusion(state_conclusion(comparison, verbose, omitted, get_prose_width()).splitlines())
     print()
     if comparison.rungs:
         show_tables([build_ladder_table(comparison)])

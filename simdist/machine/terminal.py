@@ -18,9 +18,14 @@ def get_width() -> int:
     return shutil.get_terminal_size((WIDTH, 24)).columns
 
 
+def get_prose_width() -> int:
+    """Return the number of columns to which :func:`wrap` fills its lines."""
+    return get_width() if "COLUMNS" in os.environ else min(WIDTH, get_width())
+
+
 def wrap(text: str, indent: str = "") -> str:
     """Wrap text without splitting paths, quoted commands or quantities; ``indent`` prefixes continuation lines."""
-    width = get_width() if "COLUMNS" in os.environ else min(WIDTH, get_width())
+    width = get_prose_width()
     wrapper = textwrap.TextWrapper(width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
     protected = _UNBREAKABLE.sub(lambda match: match[0].replace(" ", "\0"), text)
     return "\n".join(map(wrapper.fill, protected.split("\n"))).replace("\0", " ")

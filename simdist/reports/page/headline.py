@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import shlex
+import sys
 import textwrap
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 from typing import NamedTuple
 
 from simdist.reports.compare.break_evens import choose_reference_method, find_break_evens
@@ -132,27 +134,46 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     return Conclusion(statements, rows, [*scale, *notes[:_MAX_CAVEATS]], details)
 
 
-def state_conclusion(comparison: Comparison, with_details: bool = True, omitted: Collection[str] = ()) -> str:
+def state_conclusion(
+    comparison: Comparison, with_details: bool = True, omitted: Collection[str] = (), width: int = sys.maxsize
+) -> str:
     """Return the conclusion as lines of text, which are indented below each rung if there are several.
 
     Args:
         omitted: caveats to leave out, if there are no rungs.
+        width: the columns to which the table of ranges wraps the names of its winners.
     """
     if comparison.by_workers:
-        rest = state_conclusion(replace(comparison, by_workers={}, shared=comparison.data), with_details)
+        rest = state_conclusion(replace(comparison, by_workers={}, shared=comparison.data), with_details, (), width)
         return "\n".join([*state_scaling_conclusions(comparison), rest])
     if comparison.rungs:
         lines = [describe_order(comparison)]
         for rung, own in comparison.rungs.items():
-            text = state_conclusion(replace(own, source=comparison.source, shared=own.data), with_details)
+            text = state_conclusion(
+                replace(own, source=comparison.source, shared=own.data), with_details, (), width - 2
+            )
             lines += [f"At {rung.label}:", textwrap.indent(text, "  ")]
         return "\n".join(lines)
     statements, ranges, caveats, details = build_conclusion(comparison)
     rows = [("range", "fastest", "lead"), *((fastest.span, name, lead) for fastest, name, lead in ranges)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = [_GAP.join(["", *map(str.ljust, row, widths)]).rstrip() for row in rows] if ranges else []
+    table = _format_ranges(rows, width) if ranges else []
     caveats = [caveat for caveat in caveats if caveat not in omitted]
     return "\n".join([*statements, *table, *caveats, *(details if with_details else ())])
+
+
+def _format_ranges(rows: Sequence[tuple[str, str, str]], width: int) -> list[str]:
+    """Return the lines of a table of ranges, winners and leads. A long name or lead continues in its own column."""
+    spans, names, leads = (max(map(len, column)) for column in zip(*rows, strict=True))
+    room = width - spans - 3 * len(_GAP)
+    leads = min(leads, max(_MIN_LABEL_WIDTH, room - names, room // 3))
+    widths = spans, min(names, max(_MIN_LABEL_WIDTH, room - leads)), leads
+    lines = []
+    for row in rows:
+        cells = (textwrap.wrap(text, size, break_on_hyphens=False) for text, size in zip(row, widths, strict=True))
+        lines += [
+            _GAP.join(["", *map(str.ljust, parts, widths)]).rstrip() for parts in zip_longest(*cells, fillvalue="")
+        ]
+    return lines
 
 
 def _rank_on_one_network(comparison: Comparison) -> list[str]:

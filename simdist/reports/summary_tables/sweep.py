@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.box import SIMPLE_HEAD
@@ -19,7 +19,7 @@ RowTexts = Mapping[str, str]
 
 
 def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) -> list[Table]:
-    """Return a table of swept values and results, split into several tables if the terminal is too narrow.
+    """Return a table of swept values and results. If the terminal is too narrow, wrap its titles, or else split it.
 
     Args:
         rows: (swept values, results) for each combination. The swept values are repeated in every table.
@@ -30,17 +30,25 @@ def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) ->
     )
     while sum(key_widths.values()) + GAP * (len(key_widths) - 1) > width and max(key_widths.values()) > 1:
         key_widths[max(key_widths, key=key_widths.__getitem__)] -= 1  # wrap further rather than truncate
+    titles = {title: title for title in result_widths}
+
+    def fits(widths: Iterable[int]) -> bool:
+        return sum(size + GAP for size in (*key_widths.values(), *widths)) - GAP <= width
+
+    wrapped = {title: "\n".join(title.rsplit(" ", 1)) for title in titles}
+    narrow = {title: _width(wrapped[title], [results[title] for _, results in rows]) for title in titles}
+    if not fits(result_widths.values()) and fits(narrow.values()):
+        titles, result_widths = wrapped, narrow
     parts: list[list[str]] = [[]]
     for title in result_widths:
-        taken = [*key_widths.values(), *(result_widths[one] for one in [*parts[-1], title])]
-        if parts[-1] and sum(taken) + GAP * (len(taken) - 1) > width:
+        if parts[-1] and not fits(result_widths[one] for one in [*parts[-1], title]):
             parts.append([])
         parts[-1].append(title)
     style: dict[str, Any] = {"box": SIMPLE_HEAD, "show_edge": False, "pad_edge": False, "padding": (0, GAP - 1, 0, 0)}
     tables = []
     for part in parts:
         varied = (Column(Text(title), overflow="fold", min_width=size) for title, size in key_widths.items())
-        table = Table(*varied, *(Column(Text(title), no_wrap=True, justify="right") for title in part), **style)
+        table = Table(*varied, *(Column(Text(titles[one]), no_wrap=True, justify="right") for one in part), **style)
         for values, results in rows:
             table.add_row(*map(Text, values.values()), *(Text(results[title]) for title in part))
         tables.append(table)
@@ -48,4 +56,4 @@ def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) ->
 
 
 def _width(title: str, texts: Sequence[str]) -> int:
-    return min(MAX_COLUMN_WIDTH, max(len(title), *map(len, texts)))
+    return min(MAX_COLUMN_WIDTH, max(map(len, (*title.split("\n"), *texts))))

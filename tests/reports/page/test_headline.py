@@ -8,7 +8,7 @@ import pytest
 from simdist.commands import report_command
 from simdist.reports.compare.comparison import compare
 from simdist.reports.page.experiment_summary import describe_experiment
-from simdist.reports.page.headline import format_headline_table, state_conclusion
+from simdist.reports.page.headline import _format_ranges, format_headline_table, state_conclusion
 from simdist.reports.page.html_report import build_report_data
 from simdist.reports.summary_tables.comparison import winners_table
 from simdist.reports.summary_tables.latex_summary import paper_table
@@ -199,3 +199,15 @@ def test_a_summary_has_at_most_thirty_lines_and_counts_the_notes_that_it_omits(
     assert report_command.MAX_LINES - 2 <= len(brief.splitlines()) <= report_command.MAX_LINES
     omitted = int(re.search(r"Note: (\d+) more are in the report", brief)[1])
     assert brief.count("Note: ") - 1 + omitted >= report(verbose=True).count("Note: ") > 6
+
+
+@pytest.mark.parametrize(
+    ("width", "expected"),
+    [
+        (70, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; costs 18% more"]),
+        (58, ["  1 to 2 Gbit/s  Muon, MuLoCo or Orth-Dion  tie; costs 18%", " " * 44 + "more"]),
+        (47, ["  1 to 2 Gbit/s  Muon, MuLoCo or   tie; costs", " " * 17 + "Orth-Dion         18% more"]),
+    ],
+)
+def test_a_long_tie_wraps_within_its_columns(width, expected):
+    assert _format_ranges([("1 to 2 Gbit/s", "Muon, MuLoCo or Orth-Dion", "tie; costs 18% more")], width) == expected

@@ -33,6 +33,12 @@ def test_no_value_is_broken_or_lost(width: int) -> None:
     assert len(lines) == (6 if width >= 80 else 12 if width == 60 else 18)
 
 
+@pytest.mark.parametrize(("width", "lines"), [(33, 3), (32, 4), (21, 4), (20, 6)])
+def test_titles_take_two_lines_only_if_that_keeps_the_table_whole(width: int, lines: int) -> None:
+    text = printed([({"key": "1"}, {"slow-link bytes": "2kB", "total bytes": "3kB"})], width)
+    assert (len(text), max(map(len, text)) <= width) == (lines, True)
+
+
 def test_a_long_value_is_folded() -> None:
     path = "/data/links/of/a/very/long/name/in/a/deep/folder/trace.csv"
     lines = printed([({"path": path}, RESULTS)], 100)
