@@ -89,8 +89,9 @@ def test_a_row_has_the_mildest_setting_that_reaches_the_target(compared, label):
     value = attrgetter(method["target"]["key"])(reached.scenario)
     assert [*method["target"].values()][1:] == [value, value, pytest.approx(reached.utilisation)]
     assert reached.utilisation >= TARGET
-    [setting] = (one for one in BY_LABEL[label].settings if one.name == method["name"])
-    if milder := setting.move(-1):
+    settings = BY_LABEL[label].settings
+    if index := [one.name for one in settings].index(method["name"]):
+        milder = settings[index - 1]
         shared = {key: value for key, value in method["settings"].items() if key != "compression.replicas"}
         assert plan_method(shared | milder.build_overrides(ModelShape(2048, has_head=False))).utilisation < TARGET
 
