@@ -25,7 +25,7 @@ from analysis.findings.recompute import HERE
 from analysis.findings.step_times import list_rates, measure_methods
 from scenarios import encoded_optimizers, token_budget_study
 from simdist import Scenario, StudySettings, Sweep
-from simdist.planner.one_site_run import is_exact, plan_one_site
+from simdist.planner.one_site_run import is_exact, record_one_site
 from simdist.scenario.overrides import override
 
 _RATES = list_rates(1e6, 1e10)
@@ -98,7 +98,7 @@ def _write_one_site(scenarios: Mapping[str, Scenario], folder: Path) -> None:
     rows = []
     for label, scenario in scenarios.items():
         if is_exact(scenario):
-            alone = plan_one_site(scenario)
+            alone = record_one_site(scenario).simulate()
             seconds = alone.seconds[-1] / scenario.steps / scenario.accumulate
             rows.append({"method": label, "workers": alone.workers, "step_seconds": seconds})
     _write(pd.DataFrame(rows), folder / "one_site.csv")

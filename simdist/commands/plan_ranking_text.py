@@ -137,7 +137,8 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
     best = ranking.methods[0]
     alone = ranking.one_site
     if not best.plan.memory.fits():
-        fit, closest = min(((one.fit, one) for one in ranking.methods if one.fit), key=lambda pair: rank_fit(pair[0]))
+        closest = min(ranking.methods, key=lambda one: rank_fit(one.fit))
+        fit = closest.fit
         needed = describe_memory(closest.plan, fit.needed, fit.available)
         lead = f"No method fits in memory. {closest.candidate.label} needs the least: {needed}."
         return [lead, *describe_shortfall(closest.plan, fit)]
@@ -216,7 +217,7 @@ def _describe_one_site(alone: RankedMethod, ranking: Ranking, tokens: float | No
     plan = alone.plan
     fit = alone.fit
     site = f"one site ({plan.scenario.workers} of {ranking.scenario.workers} workers)"
-    if fit is not None and fit.plan is None:
+    if fit.plan is None:
         return (
             f"The model does not fit {site}: AdamW needs at least {describe_memory(plan, fit.needed, fit.available)}."
         )

@@ -34,15 +34,10 @@ MAX_BYTES = 32 << 20
 _is_caching = ContextVar("is_caching", default=False)
 
 
-def is_cache_enabled() -> bool:
-    """Return whether the user has left the cache on."""
-    return os.environ.get("SIMDIST_PLAN_CACHE") != "0"
-
-
 @contextmanager
 def caching_recordings(enabled: bool = True) -> Iterator[None]:
     """Use the cache within the block, unless ``SIMDIST_PLAN_CACHE`` is 0. No user's code may have changed simdist's."""
-    token = _is_caching.set(enabled and is_cache_enabled())
+    token = _is_caching.set(enabled and os.environ.get("SIMDIST_PLAN_CACHE") != "0")
     try:
         yield
     finally:

@@ -10,7 +10,6 @@ from simdist.errors import InputError
 from simdist.machine.gc_control import disable_full_gc
 from simdist.planner.core import build_meta_task
 from simdist.planner.whole_run import plan_whole_run
-from simdist.reports.compare.one_site import OneSiteTimes
 from simdist.reports.simulation.one_site_plan import OneSitePlan
 from simdist.runs.one_site import build_one_site_overrides
 from simdist.runs.user_state import preserve_user_state
@@ -34,11 +33,6 @@ def is_exact(scenario: Scenario) -> bool:
         and not (scenario.compression.replicas or scenario.compression.shards or scenario.attack or scenario.privacy)
         and (scenario.clip_grad_norm is None or scenario.clip_grad_scope == "global")
     )
-
-
-def plan_one_site(scenario: Scenario) -> OneSiteTimes:
-    """Return the times of :func:`record_one_site`."""
-    return record_one_site(scenario).simulate()
 
 
 @disable_full_gc()

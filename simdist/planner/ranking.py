@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
-from simdist.network.link_settings import CONNECTIONS_KEY
 from simdist.planner.candidates import (
     BASELINE,
     ONE_SITE,
@@ -60,19 +60,6 @@ SHOWN_ROWS = 8
 _PLAIN_EXCHANGE = {"schedule": BASELINE["schedule"], "compression.replicas": None}
 
 
-class TargetSetting(NamedTuple):
-    """The rank or interval that the search chose for a row.
-
-    Attributes:
-        value: ``planned``, or None if that misses the utilization that was asked for.
-    """
-
-    key: str
-    planned: float
-    value: float | None
-    utilization: float
-
-
 @dataclass(frozen=True)
 class RankedMethod:
     """The estimates for one method.
@@ -89,17 +76,11 @@ class RankedMethod:
 
     candidate: Candidate
     plan: RunEstimate
-    target: TargetSetting | None
+    fit: MemoryFit
     step_seconds_by_rate: LazyField[Mapping[float, float]] = LazyField()
     bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
-    fit: MemoryFit | None = None
     alone: SitePlan | None = None
-
-    @property
-    def layout(self) -> dict[str, Any]:
-        """The overrides of the chosen layout; empty if that is the scenario's own, or none fits in memory."""
-        return {key: value for key, value in self._fitted.items() if key != CONNECTIONS_KEY}
 
     @property
     def curve(self) -> dict[float, float]:
@@ -110,11 +91,7 @@ class RankedMethod:
     @property
     def settings(self) -> dict[str, Any]:
         """The overrides of the method, its layout and its connections."""
-        return {**self.candidate.settings, **self._fitted}
-
-    @property
-    def _fitted(self) -> dict[str, Any]:
-        return self.fit.settings if self.fit and self.fit.plan else {}
+        return {**self.candidate.settings, **(self.fit.settings if self.fit.plan else {})}
 
     @property
     def published(self) -> PublishedLoss | None:
@@ -126,15 +103,20 @@ class RankedMethod:
         setup = self.plan.parameters, scenario.mesh.replicas, getattr(scenario.schedule, "every", 1)
         return find_published_loss(scenario.optimizer.name, scenario.schedule.name, *setup)
 
-    def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
-        """Return the method's row of the ranking as plain data."""
+    def to_dict(self, tokens: float | None = None, utilization: float | None = None) -> dict[str, Any]:
+        """Return the row as plain data. The ``value`` of its rank or interval is None if it misses ``utilization``."""
+        target = None
+        if self.candidate.setting and (key := self.candidate.setting.family.key):
+            planned = attrgetter(key)(self.plan.scenario)
+            value = planned if self.plan.utilisation >= (utilization or 0) else None
+            target = {"key": key, "planned": planned, "value": value, "utilization": self.plan.utilisation}
         memory = self.plan.memory
         published = self.published
         return {
             "method": self.candidate.label,
             "name": self.candidate.name,
             "settings": self.settings,
-            "memory_fit": self.fit and self.fit.to_dict(),
+            "memory_fit": self.fit.to_dict(),
             "schedule": self.plan.scenario.schedule.name,
             "step_seconds": self.plan.step_seconds,
             "step_seconds_range": list(self.plan.step_range),
@@ -151,7 +133,7 @@ class RankedMethod:
             "bottleneck": self.bottleneck.to_dict(),
             "memory_bytes": memory.reserved(),
             "memory_verdict": memory.verdict,
-            "target": self.target and self.target._asdict(),
+            "target": target,
             "curve": [{"bandwidth": rate, "utilization": value} for rate, value in self.curve.items()],
         }
 
@@ -222,7 +204,7 @@ class Ranking:
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
         """Return the ranking as plain data, with the days that ``tokens`` take."""
         return {
-            "methods": [method.to_dict(tokens) for method in self.methods],
+            "methods": [method.to_dict(tokens, self.utilization) for method in self.methods],
             "tied": [method.candidate.label for method in self.tied],
             "faster_on_one_site": self.faster_alone and self.faster_alone.candidate.label,
             "tokens": tokens,
@@ -277,7 +259,7 @@ def rank_methods(
     def add_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> None:
         if on_plan is not None:
             on_plan(candidate.name, estimate)
-        rows.append(_build_row(candidate, estimate, fit, utilization, simulators))
+        rows.append(_build_row(candidate, estimate, fit, simulators))
 
     def add_family(family: Family) -> None:
         question = "fit", family.label, utilization, sorted(given)
@@ -336,23 +318,12 @@ def rank_methods(
     return replace(ranking, differences=differences, reversals=(reversal,) if reversal else ())
 
 
-def _build_row(
-    candidate: Candidate, estimate: RunEstimate, fit: MemoryFit, utilization: float | None, simulators: SimulatorCache
-) -> RankedMethod:
+def _build_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit, simulators: SimulatorCache) -> RankedMethod:
     scenario = estimate.scenario
     shared = simulators.get_shared(scenario)
-
-    def find_bottleneck() -> Bottleneck:
-        return load_or_compute(Bottleneck, scenario, "bottleneck", lambda: estimate._find_bottleneck(shared))
-
-    target = None
-    if candidate.setting and (key := candidate.setting.family.key):
-        value = attrgetter(key)(scenario)
-        target = TargetSetting(
-            key, value, value if estimate.utilisation >= (utilization or 0) else None, estimate.utilisation
-        )
-    seconds = Deferred(lambda: trace_step_seconds(estimate, shared, find_slow_link(scenario)[0]))
-    return RankedMethod(candidate, estimate, target, seconds, Deferred(find_bottleneck), fit=fit)
+    seconds = partial(trace_step_seconds, estimate, shared, find_slow_link(scenario)[0])
+    find = partial(load_or_compute, Bottleneck, scenario, "bottleneck", lambda: estimate._find_bottleneck(shared))
+    return RankedMethod(candidate, estimate, fit, Deferred(seconds), Deferred(find))
 
 
 def _add_one_site(
@@ -372,12 +343,9 @@ def _add_one_site(
             sites[key] = None
             with suppress(InputError):  # the method needs several replicas
                 sites[key] = plan_method_alone(scenario, simulators, planner)
-        site = sites[key]
-        yield (
-            replace_lazily(row, alone=site._replace(settings=changes | site.settings))
-            if site and site.fit.plan
-            else row
-        )
+        if (site := sites[key]) and site.fit.plan:
+            row = replace_lazily(row, alone=site._replace(settings=changes | site.settings))
+        yield row
 
 
 def _rank_row(row: RankedMethod) -> tuple[bool, float]:

@@ -13,7 +13,7 @@ from simdist.commands.declarations.setup import check
 def test_the_changed_settings_and_the_roles_precede_the_defaults():
     given = {"steps": 7, "workload": {"name": "teacher"}, "optimizer": {"name": "muon", "lr": 0.1, "mu": 0.5}}
     given["network"] = {"topology": "sites"}  # whose server_bandwidth follows from the device
-    scenario = Scenario.from_dict(given)
+    scenario = Scenario.from_dict(given | {"mesh": {"shards": 1}})
     text = check_scenario(scenario)
     [changes] = yaml.safe_load(text.partition("# workers")[0].replace("# ", "")).values()
     assert changes == given

@@ -81,7 +81,7 @@ def test_an_outer_step_gets_the_connections_of_the_buckets_unless_they_are_given
     assert (outer, equal.differences) == (pytest.approx(buckets, rel=0.1), ())
     assert f"--set {CONNECTIONS}=1" in "\n".join(list_details(equal, None, None, None))
     row = index_rows(equal)["DiLoCo"]
-    assert CONNECTIONS in row.settings.keys() - row.layout.keys()
+    assert CONNECTIONS in row.settings
     assert plan(vary_scenario(scenario, row.settings)).step_seconds == pytest.approx(row.plan.step_seconds)
     kept = ranking.rank_methods(vary_scenario(scenario, {CONNECTIONS: 1}))
     buckets, outer = measure_rates(kept)

@@ -6,7 +6,7 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.one_site_run import is_exact, plan_one_site
+from simdist.planner.one_site_run import is_exact, record_one_site
 from simdist.reports.compare.loss_metrics import time_to_loss
 from simdist.reports.figures.time_vs_bandwidth import plot_time_vs_bandwidth
 from simdist.reports.page.experiment_summary import describe_experiment
@@ -93,7 +93,7 @@ def test_an_inexact_method_has_its_own_losses_at_the_times_of_one_site(changes, 
 @pytest.mark.parametrize("name", ["fedavg", "async_local_sgd"])
 def test_a_schedule_with_a_server_is_not_planned_on_one_site(name):
     with pytest.raises(InputError, match="server"):
-        plan_one_site(configure(name, mesh={"replicas": 4}))
+        record_one_site(configure(name, mesh={"replicas": 4})).simulate()
 
 
 def test_optimizers_claim_exactness_only_where_the_shared_suite_confirms_it():
@@ -105,7 +105,7 @@ def test_a_run_that_does_not_fit_one_site_is_rejected():
     [large] = build_plan_scenarios("llama3-8b", settings, {}, SiteLayout(2, 1, "1Gbit/s")).values()
     for scenario in (large, override(SCENARIO, {"mesh.shards": 2})):
         with pytest.raises(InputError, match="fit one site"):
-            plan_one_site(scenario)
+            record_one_site(scenario).simulate()
 
 
 def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distributed):

@@ -116,7 +116,7 @@ def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
     plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
     settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
     alone = ranking.rank_methods(build_scenario(settings), given=["mesh.tensor", "wire"]).one_site
-    assert alone.layout == {"accumulate_sync": "shards"}
+    assert alone.fit.settings == {"accumulate_sync": "shards"}
     assert alone.plan.count_days(1e9) < plain.count_days(1e9)
 
 

@@ -8,6 +8,8 @@ import sys
 import time
 import uuid
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -119,3 +121,14 @@ def test_commands_preload_workers_only_for_an_embedded_ray(options, preloads, mo
     monkeypatch.setattr(embedded, "preload_workers", lambda: calls.append(True))
     training._preload_ray_workers(*options)
     assert bool(calls) == preloads
+
+
+@pytest.mark.parametrize(("server", "expected"), [(None, {11}), (SimpleNamespace(pid=33), {11, 33})])
+def test_ending_ray_kills_the_sessions_of_its_living_processes_and_of_the_fork_server(monkeypatch, server, expected):
+    kill_sessions = Mock()
+    monkeypatch.setattr(embedded, "IS_SHIELDED", True)
+    monkeypatch.setattr(embedded, "kill_sessions", kill_sessions)
+    processes = [Mock(pid=11, returncode=None), Mock(pid=22, returncode=0)]
+    embedded._kill_all(processes, server)
+    kill_sessions.assert_called_once_with(expected, spare_leaders=True)
+    assert [process.kill.call_count for process in processes] == [1, 1]

@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import sys
+from fractions import Fraction
 from pathlib import Path
 
 import pytest
@@ -259,3 +260,12 @@ def test_naming_an_entry_point_allows_no_other_module_of_its_package(tmp_path, m
             Registry("topology").get("lab.script:Hub")
     assert "lab.script" not in sys.modules
     del sys.modules["lab"], sys.modules["lab.networks"]
+
+
+def test_a_name_is_registered_once_and_only_for_its_declared_class():
+    registry = Registry("thing")
+    registry.declare_lazily({"fraction": "fractions:Fraction", "other": "decimal:Decimal"})
+    assert registry.register("fraction")(Fraction) is registry.register("new")(Fraction) is Fraction
+    for name in ("new", "other"):
+        with pytest.raises(AssertionError, match=f"two things are registered as '{name}'"):
+            registry.register(name)(Fraction)

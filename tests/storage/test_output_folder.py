@@ -17,11 +17,13 @@ import pytest
 
 from simdist.errors import InputError
 from simdist.machine.locks import holds_lock
+from simdist.storage import output_folder
 from simdist.storage.output_folder import (
     claim_folder,
     create_unique_folder,
     detect_folder_kind,
     is_vacant,
+    keep_job_results,
     lock_folder,
 )
 
@@ -204,3 +206,16 @@ def test_new_folders_are_nobody_elses(tmp_path: Path) -> None:
         found = list(threads.map(lambda _: create_unique_folder(tmp_path / "a" / "run"), range(40)))
     assert len(set(found)) == 40
     assert {path.name for path in found} == {"run", *(f"run-{number}" for number in range(2, 41))}
+
+
+def test_results_of_a_job_that_cannot_be_moved_are_a_clear_error(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise PermissionError(13, "Permission denied")
+
+    (folder := tmp_path / "run").mkdir()
+    fill(folder, HELD["run"])
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(output_folder, "is_in_job_copy", lambda _: True)
+    monkeypatch.setattr(output_folder.shutil, "move", refuse)
+    with pytest.raises(InputError, match=r"simdist_results.*Permission denied"):
+        keep_job_results(folder)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from simdist.errors import InputError
 from simdist.reports.compare.comparison import compare
 from simdist.reports.summary_tables.comparison import tuning_table, winners_table
 from simdist.storage.run_reader import find_runs
+from simdist.storage.tuning_file import TuningFile, TuningRecord
 
 TRIALS: list[dict[str, Any]] = [
     {"changes": {"optimizer.lr": 0.1}, "seeds": [100, 101], "losses": [2.0, 2.2], "status": "done", "folder": "a"},
@@ -92,3 +94,13 @@ def test_a_damaged_file_is_named(study: Path) -> None:
     (study / "tuning" / "tuning.json").write_text('{"methods": {"AdamW": {"chosen": 3}}}')
     with pytest.raises(InputError, match=r"tuning.json: methods.AdamW.chosen: got 3"):
         compare([study])
+
+
+def test_only_a_finished_trial_with_losses_has_a_mean() -> None:
+    trials = [
+        TRIALS[0] | {"losses": [0.5], "status": "failed"},
+        TRIALS[2] | {"losses": [], "status": "done"},
+        TRIALS[1],
+    ]
+    record = TuningRecord(Path(), TuningFile(methods={"AdamW": {"chosen": TRIALS[1]["changes"], "trials": trials}}))
+    assert [row[2:] for row in record.rows()] == [(True, pytest.approx(1.1)), (False, math.inf), (False, math.inf)]

@@ -5,6 +5,7 @@ import json
 import random
 import re
 import warnings
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +13,7 @@ import simdist
 from simdist.commands.report_command import report_command
 from simdist.reports.compare.comparison import Comparison, compare
 from simdist.reports.compare.conditions import BATCH, CONDITIONS, Amount, Difference, Rival, find_differences
+from simdist.reports.compare.run_conditions import _describe_tuning
 from simdist.reports.compare.winners import list_winners
 from simdist.reports.figures import comparison as figures
 from simdist.reports.page import html_report
@@ -276,3 +278,15 @@ def test_a_requested_policy_is_kept_and_its_effect_is_named(tmp_path):
 def test_many_methods_with_one_value_are_counted():
     difference = Difference(BATCH, {"tokens": {"A": "8", "B": "8", "C": "8", "D": "16", "E": "16"}})
     assert "8 for A and 2 others; 16 for D and E" in difference.describe()
+
+
+@pytest.mark.parametrize(
+    ("trials", "bracketed", "expected"),
+    [(1, True, "none"), (2, True, "complete"), (2, False, "up to the edge of the grid")],
+)
+def test_a_method_counts_as_tuned_if_its_own_search_had_several_trials(trials, bracketed, expected):
+    own = SimpleNamespace(trials=range(trials), bracketed={"optimizer.lr": bracketed})
+    other = SimpleNamespace(trials=range(3), bracketed={"optimizer.lr": False})
+    record = SimpleNamespace(data=SimpleNamespace(methods={"Muon": own, "AdamW": other}))
+    method = SimpleNamespace(runs=[SimpleNamespace(scenario={"label": "Muon"})], settings=[{}], grid_edges=[])
+    assert _describe_tuning(method, [record]) == expected
