@@ -219,6 +219,6 @@ def test_the_command_prints_the_ladder_and_the_caveats_of_smaller_rungs(write_si
     summary.write_text(json.dumps(json.loads(summary.read_text()) | {"status": "diverged"}))
     status, printed, errors = call("report", tmp_path)
     assert status == 0, errors
-    assert "\nAt width 16:\n" in printed.partition("token multiplier")[2]
+    assert "\nAt width 16:\n" in printed.partition("multiplier")[2]
     assert "Note: At width 8:" in printed + errors
     assert (printed + errors).count("One seed") == 1
