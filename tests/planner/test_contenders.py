@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import simdist
+from simdist.commands.plan_compare import _write_study
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.optim import build_optimizer
@@ -28,6 +29,7 @@ from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario
 from simdist.storage.run_reader import Run
+from simdist.studies.loading import load_study
 from simdist.studies.neighbors import add_neighbors
 from simdist.studies.real_size import carry_settings
 
@@ -230,6 +232,32 @@ def test_a_study_needs_slow_links_and_a_method_that_fits():
         build_study(rank(REFERENCES, sites=1))
     with pytest.raises(InputError, match="fits in memory"):
         build_study(rank({}))
+
+
+def test_the_study_is_written_where_the_printed_command_reads_it(tmp_path):
+    ranked = rank(REFERENCES)
+    path = tmp_path / "new folder/deep/study.yaml"
+    size, command = _write_study(ranked, path, [], {"accumulate": 2, "optimizer.lr": 1}, None)
+    assert ("3 contenders, with 1,200 steps" in size, command) == (True, f"  simdist study '{path}'")
+    assert load_study(str(path)).scaled_from.given == {"accumulate": 2}
+    with pytest.raises(InputError, match="expected a writable path"):
+        _write_study(ranked, path / "study.yaml", [], {}, None)
+
+
+def test_the_chosen_family_and_a_close_pipeline_are_kept_and_one_site_limits_the_rest():
+    ranked = rank({"DiLoCo (every 4)": 1, "SparseLoCo (every 4)": 1.5, "PowerSGD (rank 1/16)": 9} | REFERENCES)
+    ranked.own_label = "PowerSGD"
+
+    def list_methods(pipeline, one_site):
+        stages = Candidate("Pipeline", {"mesh.stages": 2})
+        ranked.one_site = SimpleNamespace(candidate=stages, plan=SimpleNamespace(count_days=lambda _: one_site))
+        row = SimpleNamespace(candidate=stages, plan=SimpleNamespace(count_days=lambda _: pipeline))
+        study = build_study(SimpleNamespace(**vars(ranked) | {"rivals": [*ranked.rivals, row, ranked.one_site]}))
+        return [*study["methods"]][3:], study["scaled_from"].get("pipelines")
+
+    kept = ["DiLoCo (every 4)", "SparseLoCo (every 4)", "PowerSGD (rank 1/16)"]
+    assert list_methods(2.0, 1.5) == (kept, ["AdamW", "Muon"])
+    assert list_methods(2.1, 1.4) == (kept[::2], None)
 
 
 def test_more_replicas_than_the_toy_has_are_stated():

@@ -1,8 +1,11 @@
 """A planned study moves along the ladder of each method, for as long as that could beat the fastest."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from simdist.reports.compare.planned_studies import LadderStep
+from simdist.studies import neighbors
 from simdist.studies.neighbors import choose_neighbors
 
 SECONDS = [{"AdamW": 50.0}, {"every 4": 1.5, "every 8": 1.1, "every 16": 1.0, "every 32": 0.98}, {"k 8": 2, "k 4": 1}]
@@ -39,3 +42,14 @@ def test_a_setting_that_cannot_win_is_skipped_for_a_stronger_one_that_can():
     ladder = [LadderStep(label=label, step_seconds=one) for label, one in seconds.items()]
     local = [LadderStep(label="Local", step_seconds=1.0)]
     assert choose_neighbors([ladder, ladder, local], {"Muon": 0.5, "Local": 1.0}) == ["4-bit"]
+
+
+def test_a_study_asks_only_for_new_neighbors_of_its_own_methods(monkeypatch, tmp_path):
+    measured = {"every 8": SimpleNamespace(value=1.5), "k 8": SimpleNamespace(value=0.8)}
+    monkeypatch.setattr(neighbors, "compare", lambda folders: measured if folders == [tmp_path] else None)
+    monkeypatch.setattr(neighbors, "measure_token_multipliers", lambda comparison: comparison)
+    planned = SimpleNamespace(ladders={"every 8": LADDERS[1], "k 8": LADDERS[2]})
+    study = SimpleNamespace(scaled_from=planned, rungs=(), methods=["every 8", "every 16"])
+    assert neighbors.choose_next_methods(study, tmp_path) == ["every 4"]
+    study.rungs = [{}]
+    assert neighbors.choose_next_methods(study, tmp_path) == []

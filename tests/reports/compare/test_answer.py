@@ -3,11 +3,14 @@
 import math
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from simdist.commands import report_real_size
 from simdist.files.yaml_io import parse_yaml
 from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.planned_studies import StudyPlan
 from simdist.reports.compare.uncertainty import USUAL_STEP_DIFFERENCE
 from simdist.reports.page.real_size_report import build_answer_table, format_fastest_scenario
 from tests.reports.compare.test_real_size import BASELINE, build
@@ -63,3 +66,25 @@ def test_the_scenario_of_the_fastest_has_the_steps_that_it_needs():
     comparison = replace(build_measured(0.75, 2.0), scenarios={"Local": {"name": "model", "steps": 1}})
     scenario = parse_yaml(format_fastest_scenario(comparison), "fastest.yaml")
     assert (scenario["name"], scenario["label"], scenario["steps"]) == ("model", "Local", 75)
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_a_planned_study_ends_with_the_answer_the_toy_and_the_files(tmp_path, monkeypatch, capsys, verbose):
+    comparison = replace(build_measured(0.8, 2.0), measured_parameters=82_000, notes=["A remark."])
+    asked = []
+    monkeypatch.setattr(report_real_size, "compare", lambda _: SimpleNamespace(runs=[]))
+    monkeypatch.setattr(report_real_size, "compare_at_size", lambda *given, trusted: asked.extend(given) or comparison)
+    monkeypatch.setattr(report_real_size, "choose_real_size_folder", lambda paths, out, name: paths[0] / name)
+    monkeypatch.setattr(report_real_size, "write_real_size_report", lambda _, folder: folder / "report.html")
+    cluster = {"name": "large", "workload": {"name": "teacher"}, "optimizer": {"name": "sgd", "lr": 1}}
+    planned = StudyPlan(cluster=cluster, given={"accumulate": 2}, tokens=5e9)
+    result = report_real_size.answer_command(planned, tmp_path, verbose)
+    assert (asked[1].name, *asked[2:]) == ("large", {"accumulate": 2}, 5e9)
+    printed, notes = capsys.readouterr()
+    assert " ".join(printed.split()).startswith(comparison.describe_own_link()) or verbose
+    assert ("2.50× (2.20–2.85)" in printed, "A remark." in notes) == (True, verbose)
+    *_, toy, scenario, page = printed.splitlines()
+    assert "a toy of 82k parameters" in toy
+    assert (scenario, page) == (f"Scenario: {result['scenario']}", f"Report: {tmp_path / 'large/report.html'}")
+    assert result["scenario"] == str(tmp_path / "large/fastest.yaml")
+    assert result["figure"] == str(tmp_path / "large/figures/time_vs_bandwidth.png")
