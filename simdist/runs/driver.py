@@ -90,7 +90,7 @@ def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, 
             record.start(checkpoint, saver)
         if session.is_verbose and (used := record.engine.describe_resources()):
             session.log(f"{scenario.workers} workers in {used}")
-        if checkpoint is not None:
+        if checkpoint is not None and record.step != recorder.branch_step:  # nothing has interrupted a new branch
             session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
         recorder.record_code_changes(record.step, saver.changed_files)
         session.record_nodes(record.engine, record.step)

@@ -70,6 +70,12 @@ class Recorder:
         #: wall-clock time of the run at which the progress file is next updated
         self._next_progress_at = live_status.UPDATE_INTERVAL
 
+    @property
+    def branch_step(self) -> int | None:
+        """The step after which the run continued another token budget's checkpoint; None if it trained all steps."""
+        step: int | None = self._environment.get("branched_from", {}).get("step")
+        return step
+
     def begin(self, scenario_yaml: str, environment: Mapping[str, Any]) -> None:
         """Write a new run's settings to ``scenario.yaml``, and its machine and versions to ``environment.json``.
 

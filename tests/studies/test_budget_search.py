@@ -12,6 +12,7 @@ from simdist.reports.compare.loss_metrics import final_loss, loss_curve
 from simdist.reports.compare.token_multipliers import choose_reference
 from simdist.reports.simulation.run_simulator import RunSimulator
 from simdist.runs import runner
+from simdist.runs.observers import SweepObserver
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.validation_errors import validate_settings
@@ -187,3 +188,10 @@ def test_budgets_that_share_a_simulation_have_the_times_of_their_own(tmp_path, c
             assert ends[budget.scenario["steps"] - 1] == RunSimulator().simulate(budget, link)["simulated_seconds"][-1]
     is_shared = simulator.count_work([run]) == simulator.count_work(run.budgets[-1:])
     assert is_shared == ("schedule" not in changes)
+
+
+def test_a_budget_that_continues_another_is_not_announced_as_resumed(tmp_path):
+    messages = []
+    run_study(make_study(methods={"base": {}}, budgets=[1, 2]), tmp_path, board=SweepObserver(warn=messages.append))
+    assert any("branched_from" in json.loads(file.read_text()) for file in tmp_path.glob("runs/*/environment.json"))
+    assert "resuming" not in " ".join(messages)
