@@ -8,46 +8,29 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from analysis.benchmarks.sides.report import report, since_start
-from simdist.engines.engine import BaseEngine, Engine
 from simdist.runs.runner import run
 from simdist.scenario.loading import load_scenario
 from simdist.storage.run_reader import read_run
 
 
 class FirstStep:
-    """The seconds from process launch until a lockstep engine completes its first step."""
+    """A run's observer that keeps the seconds from process launch until the first step is recorded."""
 
-    def __init__(self) -> None:
-        self.seconds: float | None = None
+    seconds: float | None = None
 
-    def watch(self) -> None:
-        """Observe every engine that is entered from now on."""
-        enter = BaseEngine.__enter__
+    def show(self, row: Mapping[str, Any]) -> None:
+        self.seconds = self.seconds or since_start()
 
-        def timed_enter(holder: Any) -> Any:
-            entered = enter(holder)
-            if isinstance(entered, Engine):
-                entered.steps = self._timed_steps(entered)  # type: ignore[method-assign]  # a stopwatch around it
-            return entered
-
-        BaseEngine.__enter__ = timed_enter  # type: ignore[method-assign]  # the one place that every engine passes
-
-    def _timed_steps(self, engine: Engine) -> Any:
-        steps = engine.steps
-
-        def timed(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            for outcome in steps(*args, **kwargs):
-                self.seconds = self.seconds or since_start()
-                yield outcome
-
-        return timed
+    def log(self, news: str) -> None:
+        print(news, file=sys.stderr)
 
 
 def main() -> None:
@@ -60,9 +43,8 @@ def main() -> None:
     given = parser.parse_args()
     scenario = load_scenario(given.scenario, ["evaluation.every=0", *given.changes])
     first_step = FirstStep()
-    first_step.watch()
     before, began = since_start(), time.perf_counter()
-    folder = run(scenario, out=given.out / "run", progress=False)
+    folder = run(scenario, out=given.out / "run", progress=first_step)
     took = time.perf_counter() - began
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
     steps = read_run(folder).steps
