@@ -59,15 +59,19 @@ class Observer(SweepObserver):
 
     def __init__(self, limit=None):
         self.steps, self.lines, self._limit = [], [], limit
+        self._started = set()
         super().__init__(self.lines.append)
 
     def step(self, name, row):
         self.steps.append(row["step"])
         if len(self.steps) == self._limit:
             raise KeyboardInterrupt
+        if name not in self._started and row["step"] > 1:  # this row came from a checkpoint
+            self.steps.pop()
+        self._started.add(name)
 
     def warn_once(self, name, text):
-        if text.startswith("resuming"):  # the last row shown came from the checkpoint
+        if text.startswith("resuming after step 1 "):  # so did the first row
             self.steps.pop()
         else:
             self.lines.append(text)
