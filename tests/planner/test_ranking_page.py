@@ -37,7 +37,7 @@ def compare(monkeypatch, tmp_path):
     keep_families(monkeypatch)
     monkeypatch.setattr(ranking, "FAMILIES", FAMILIES)
     monkeypatch.setattr(plan_ranking_files, "_save_figure", lambda *_: tmp_path)
-    return lambda: plan_compare.compare_command({"model": build("1Gbit/s,3ms")}, 2e9, None, tmp_path / "out", None)
+    return lambda: plan_compare.compare_command({"model": build("1Gbit/s,300us")}, 2e9, None, tmp_path / "out", None)
 
 
 def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
@@ -45,7 +45,7 @@ def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
     text = (tmp_path / "out" / "ranking.html").read_text()
     assert NAME not in text
     data = json.loads(re.search(r'id="data">(.*?)</script>', text)[1])
-    assert data["latency"] == "3ms"
+    assert data["latency"] == "300us"
     assert data["bandwidths"][::4] == ["10Mbit/s", "1Gbit/s", "100Gbit/s"]
     assert data["given"] == 4
     rows = {row["name"]: row for row in data["methods"]}
@@ -53,7 +53,7 @@ def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
     row = rows["PowerSGD (rank 1/16)"]
     assert row["seconds"][4] * row["days_per_second"] == pytest.approx(expected["days"])
     for bandwidth in (0, 2, 6):
-        scenario = build(f"{data['bandwidths'][bandwidth]},3ms")
+        scenario = build(f"{data['bandwidths'][bandwidth]},300us")
         seconds = plan(vary_scenario(scenario, expected["settings"])).step_seconds
         assert row["seconds"][bandwidth] == pytest.approx(seconds, rel=ranking.CURVE_TOLERANCE)
 
@@ -80,7 +80,7 @@ def test_the_slider_reorders_the_ranking(compare, tmp_path, page, width):
     page.set_viewport_size({"width": width, "height": 740})
     page.goto((tmp_path / "out" / "ranking.html").as_uri())
     assert NAME in page.inner_text("#ranking")
-    for stop, link, compression_wins in (("0", "10Mbit/s and 3ms", True), ("8", "100Gbit/s and 3ms", False)):
+    for stop, link, compression_wins in (("0", "10Mbit/s and 300us", True), ("8", "100Gbit/s and 300us", False)):
         page.fill("#sliders input", stop)
         first, *_ = names = page.locator("#ranking td.text").all_inner_texts()
         assert (names.index("PowerSGD (rank 1/16)") < names.index(NAME)) == compression_wins
