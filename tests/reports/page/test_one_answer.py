@@ -77,6 +77,7 @@ def find_leaders(data, rate):
 @pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed != 2)) for seed in range(8)])
 def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")  # so that each range has one line
     draw = random.Random(seed)
     # With every second seed, only the baseline reaches its own final loss.
     is_shared = seed % 2 == 0
