@@ -21,8 +21,10 @@ from simdist.storage.run_reader import find_runs, read_run
 from simdist.studies.budgets import scale_to_budgets
 from simdist.studies.settings import StudySettings
 from simdist.studies.study import run_study
-from tests.runs.resumed_runs import call, same_run  # noqa: F401
+from tests.runs.resumed_runs import call, same_run
 from tests.studies.test_budgets import Observer, train
+
+__all__ = ["call"]  # a fixture
 
 BASE = {
     "steps": 20,
@@ -149,7 +151,7 @@ def test_folder_of_an_earlier_release_keeps_its_budgets(tmp_path):
 
 
 @pytest.mark.slow
-def test_sweep_accepts_budgets(searched, call, tmp_path):  # noqa: F811
+def test_sweep_accepts_budgets(searched, call, tmp_path):
     base = simdist.Scenario.from_dict(BASE)
     simdist.sweep(base, methods=METHODS, budgets="auto", out=tmp_path / "auto", progress=False)
     assert list_budgets(tmp_path / "auto") == ENCLOSING

@@ -30,8 +30,10 @@ from simdist.studies.budgets import count_trained_steps, scale_to_budgets
 from simdist.studies.overrides import override_study
 from simdist.studies.settings import StudySettings
 from simdist.studies.study import run_study
-from tests.runs.resumed_runs import call, same_run  # noqa: F401
+from tests.runs.resumed_runs import call, same_run
 from tests.schedules.test_invariants import CASES, configure
+
+__all__ = ["call"]  # a fixture
 
 pytestmark = pytest.mark.slow
 
@@ -226,7 +228,7 @@ def test_best_loss_interpolates_without_extrapolating_or_rising():
     np.testing.assert_array_equal(best, [np.nan, 4, 3, 2, 2])
 
 
-def test_report_shows_the_best_loss_in_a_time(finished, call, tmp_path):  # noqa: F811
+def test_report_shows_the_best_loss_in_a_time(finished, call, tmp_path):
     status, text, _ = call("report", finished, "--out", tmp_path / "report")
     assert status == 0
     assert "time limit" in text

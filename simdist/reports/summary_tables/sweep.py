@@ -38,7 +38,8 @@ def build_sweep_tables(rows: Sequence[tuple[RowTexts, RowTexts]], width: int) ->
     wrapped = {title: "\n".join(title.rsplit(" ", 1)) for title in titles}
     narrow = {title: _width(wrapped[title], [results[title] for _, results in rows]) for title in titles}
     if not fits(result_widths.values()) and fits(narrow.values()):
-        titles, result_widths = wrapped, narrow
+        titles = wrapped
+        result_widths = narrow
     parts: list[list[str]] = [[]]
     for title in result_widths:
         if parts[-1] and not fits(result_widths[one] for one in [*parts[-1], title]):
