@@ -37,6 +37,21 @@ def make_model():
 def make_data():
     return torch.utils.data.TensorDataset(torch.randn(64, 2), torch.randn(64, 1))
 """
+#: A node's second seed waits for the other node, which might otherwise get no seed at all.
+WAITING_MODEL = """
+import pathlib
+import time
+
+def make_after_both_nodes():
+    builds = pathlib.Path({builds!r})
+    own = builds / os.environ["STORED_BIAS"]
+    own.mkdir(parents=True, exist_ok=True)
+    (own / str(torch.initial_seed())).touch()
+    deadline = time.monotonic() + 120
+    while len(os.listdir(own)) > 1 and len(os.listdir(builds)) < 2 and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return make_model()
+"""
 
 
 def publish(cache, name, commits):
@@ -147,9 +162,11 @@ def test_a_driver_that_builds_refuses_nodes_that_are_all_stale(address, monkeypa
         start(ray_address=address, progress=False)
 
 
-def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address):
+def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address, tmp_path):
+    Path("stored.py").write_text(MODEL + WAITING_MODEL.format(builds=str(tmp_path / "builds")))
+    base = override(describe("module"), {"workload.model": "stored.py:make_after_both_nodes"})
     with pytest.raises(RunError, match=r"other initial weights.*bias"):
-        simdist.sweep(Sweep(base=describe("module"), over={"seed": [0, 1, 2, 3]}), out="out", ray_address=address)
+        simdist.sweep(Sweep(base=base, over={"seed": [0, 1, 2, 3]}), out="out", ray_address=address)
     finished = [json.loads(file.read_text())["initial"] for file in Path("out").glob("*/environment.json")]
     assert len({start["weights"]["bias"] for start in finished}) == 1
 
