@@ -278,6 +278,33 @@ def test_the_base_of_sam_gets_every_key_with_its_former_defaults(base, added):
     assert given | find_former_defaults(former, given, 1e9) == former
 
 
+@pytest.mark.parametrize(
+    ("section", "key", "former"),
+    [
+        ({}, "evaluation.every", 0),
+        ({}, "overlap.policy", "none"),
+        ({}, "overlap.buckets", 8),
+        ({"workload": {"name": "transformers", "model": "gpt2"}}, "workload.trace_layouts", False),
+        ({"optimizer": {"name": "muon", "lr": 0.1}}, "optimizer.auxiliary.lr", 0.001),
+        ({"optimizer": {"name": "muon", "lr": 0.1}}, "optimizer.form", "owner"),
+        ({"optimizer": {"name": "muon", "lr": 0.1}}, "optimizer.ns_dtype", "same"),
+        ({"optimizer": {"name": "orth_dion", "lr": 0.1, "rank": 2}}, "optimizer.left_factor", "householder"),
+        ({"compression": {"replicas": {"name": "powersgd", "rank": 1}}}, "compression.replicas.matrices", "shard"),
+    ],
+)
+def test_a_former_default_is_recognized_where_a_scenario_has_the_current_one(section, key, former):
+    base = {
+        "steps": 1,
+        "workload": {"name": "teacher"},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "mesh": {"replicas": 2},
+    }
+    current = flatten_config(Scenario.from_dict(base | section).to_dict())
+    stored = current | {key: former}
+    assert find_former_defaults(stored, current, 1e9) == {key: former}
+    assert find_former_defaults(current, stored, 1e9) == {}
+
+
 def test_an_imported_base_of_sam_is_not_loaded(tmp_path):
     (tmp_path / "mine.py").write_text(f"open({str(tmp_path / 'loaded')!r}, 'w').close()")
     name = f"{tmp_path}/mine.py:Mine"

@@ -3,7 +3,7 @@
 import json
 import re
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -203,8 +203,26 @@ def test_the_host_is_named_if_it_could_not_issue_an_estimated_step(compiled, sec
     assert ["1,000 uncompiled" in sentence for sentence in sentences] == [True] * is_named
 
 
-def test_every_gpu_preset_has_properties():
-    assert all(bool(sheet.chip.name) == bool(sheet.kernels) for sheet in map(devices.get, devices.names()))
+def test_every_gpu_preset_has_the_properties_of_its_chip():
+    # The compute capability, the multiprocessors, the most threads on each, and the threads of a warp.
+    expected = {
+        "b200": ((10, 0), 148, 2048, 32),
+        "h200": ((9, 0), 132, 2048, 32),
+        "h100": ((9, 0), 132, 2048, 32),
+        "a100": ((8, 0), 108, 2048, 32),
+        "mi300x": ((9, 4), 304, 2048, 64),
+        "l40s": ((8, 9), 142, 1536, 32),
+        "l4": ((8, 9), 58, 1536, 32),
+        "a40": ((8, 6), 84, 1536, 32),
+        "a6000": ((8, 6), 84, 1536, 32),
+        "rtx5090": ((12, 0), 170, 1536, 32),
+        "rtx4090": ((8, 9), 128, 1536, 32),
+        "rtx3090": ((8, 6), 82, 1536, 32),
+        "v100": ((7, 0), 80, 2048, 32),
+    }
+    chips = {name: devices.get(name).chip for name in devices.names() if devices.get(name).chip.name}
+    assert {name: astuple(chip)[1:] for name, chip in chips.items()} == expected
+    assert chips.keys() == {name for name in devices.names() if devices.get(name).kernels}
 
 
 @pytest.mark.parametrize(

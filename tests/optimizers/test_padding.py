@@ -1,15 +1,19 @@
 """The all-zero matrices that pad a stack cost no bytes, time or planned memory, unless a setting asks for them."""
 
+import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 import simdist
 from simdist import Scenario
 from simdist.commands.plan_summary import describe_factor_padding
 from simdist.communication.descriptors import ComputeOp
 from simdist.communication.ledger import summarize_padding
-from simdist.optimizers import MeshShape
+from simdist.optimizers import MeshShape, Stack
+from simdist.optimizers.moments import exchange_entries
 from simdist.planner.core import plan
 from simdist.reports.compare.warnings import list_warnings
 from simdist.scenario.overrides import override
@@ -189,3 +193,19 @@ def test_requested_padding_changes_no_parameter_and_is_reported(tmp_path, call, 
     warnings = list_warnings([read_run(tmp_path / "bare"), read_run(tmp_path / "padded")])
     for text in (output, " ".join(warnings), *describe_factor_padding(plan(override(scenario, setting)))):
         assert text.count(f"{share:.1%}") == 1
+
+
+@pytest.mark.parametrize(("rank", "real_rows"), [(0, 2), (1, 1)])
+@pytest.mark.parametrize("dummies", [0, 1])
+def test_an_exchange_sends_no_dummy_and_returns_zeros_in_the_padding(rank, real_rows, dummies):
+    stack = Stack.of(["a", "b"], (3, 5), rows=2, count=2 + dummies, mesh=MeshShape(1, 2), decay=0.0)
+    shards = SimpleNamespace(share=lambda x, dim: x.chunk(2, dim)[rank])
+    worker = SimpleNamespace(dealt=lambda x, dim: x, mesh=SimpleNamespace(shards=shards))
+
+    async def fill(sent):
+        assert sent.shape == (2, 2, 5)
+        return torch.full_like(sent, 7)
+
+    expected = torch.zeros(2 + dummies, 2, 5)
+    expected[:2, :real_rows] = 7
+    assert torch.equal(asyncio.run(exchange_entries(stack, torch.zeros_like(expected), worker, fill)), expected)

@@ -118,6 +118,21 @@ def test_the_choice_follows_the_usual_rate_of_a_trace_and_not_its_peak(tmp_path)
     assert choose(trace) == choose({"network.bandwidth": 1e8}) != choose({})
 
 
+@pytest.mark.parametrize(("workers", "draws"), [(2, 8), (32, 4), (43, 2), (200, 1)])
+def test_larger_meshes_choose_on_fewer_draws_of_stragglers(monkeypatch, workers, draws):
+    counts = set()
+
+    def sample(stragglers, size, count):
+        counts.add(count)
+        return ()
+
+    planned = plan(configure({"mesh.replicas": workers}))
+    monkeypatch.setattr("simdist.runs.timing_builders.sample_steps", sample)
+    slowed = override(planned.scenario, {"compute.stragglers": {"name": "lognormal", "sigma": 0.3}})
+    build_step_simulator(slowed).choose_buckets(planned.ops[0])
+    assert counts == {draws}
+
+
 def test_drawn_stragglers_have_the_mean_severity():
     def estimate(stragglers):
         return sum(weight * (max(factors) - 1) for factors, weight in sample_steps(stragglers, 4, 8))

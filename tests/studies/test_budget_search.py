@@ -176,6 +176,7 @@ def test_checkpoints_at_given_steps_outlast_the_recent_ones(tmp_path):
     [
         {},
         {"schedule": {"name": "qsr", "every": 2, "alpha": 0.045}},  # a shorter budget ends within a round
+        {"schedule": {"name": "gossip"}},  # its workers are not in lockstep
         {"compute.stragglers": {"name": "occasional", "probability": 0.3, "factor": 3}},
     ],
 )

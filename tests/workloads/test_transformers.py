@@ -1,6 +1,6 @@
 """Hugging Face transformers models train as in a plain loop, from fresh or saved weights.
 
-Tests that import the library are marked slow, because the import alone takes seconds.
+Tests that build a model are marked slow, because importing its code takes seconds.
 """
 
 from __future__ import annotations
@@ -51,6 +51,12 @@ def small(corpus: str, **changes: Any) -> Transformers:
 def whole(batch: tuple[Tensor, Tensor]) -> Tensor:
     """Return tokens and targets as the one sequence that transformers takes as both."""
     return torch.cat((batch[0], batch[1][:, -1:]), 1)
+
+
+@pytest.mark.parametrize(("tokenizer", "vocabulary"), [(None, 256), ("bytes", 256), ("lab/words", 50257)])
+def test_an_architecture_has_a_vocabulary_of_bytes_unless_it_has_a_tokenizer(corpus, tokenizer, vocabulary):
+    pytest.importorskip("transformers")
+    assert small(corpus, tokenizer=tokenizer).load_config().vocab_size == vocabulary
 
 
 @pytest.mark.external

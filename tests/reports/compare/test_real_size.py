@@ -150,14 +150,14 @@ def test_a_trend_that_could_reverse_the_verdict_prevents_a_winner(method, is_ris
 
 
 def test_the_figure_of_many_methods_keeps_the_baseline_and_each_winner():
-    lines = {"Base": (50, 0), "Thrifty": (40, 0), **{f"M{at}": (1 + at, 1e9) for at in range(11)}}
+    lines = {"Base": (50, 0), "Thrifty": (40, 0), "Its twin": (40, 0), **{f"M{at}": (1 + at, 1e9) for at in range(11)}}
     multipliers = dict.fromkeys(lines, TokenMultiplier(1.0)) | {"Base": BASELINE}
     [axes] = plot_real_size(build(lines, multipliers)).axes
     drawn = [line.get_label() for line in axes.lines if line.get_label() in lines]
     assert drawn == ["Base", "Thrifty", *(f"M{at}" for at in range(8))]
     [legend] = axes.figure.legends
     assert (legend.get_texts()[-1].get_text(), legend.legend_handles[-1].get_visible()) == (
-        "3 more in the table",
+        "4 more in the table",
         False,
     )
 

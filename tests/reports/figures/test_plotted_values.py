@@ -8,6 +8,7 @@ from simdist.reports.figures.comparison import FIGURE_BUILDERS
 from simdist.reports.figures.loss import loss_limits
 from simdist.reports.figures.memory import MemoryInterval, plot_memory_over_step
 from simdist.reports.figures.print_width import drawing_for_width, estimate_text_share, parse_figure_width
+from simdist.reports.figures.time_vs_bandwidth import plot_speedup_vs_bandwidth, plot_time_vs_bandwidth
 from simdist.reports.figures.utilization import plot_utilization
 from simdist.reports.summary_tables.partition import partition_table
 
@@ -68,6 +69,47 @@ def test_utilization_has_its_curves_the_link_and_the_target():
     assert axes.get_ylim() == pytest.approx((0, 1), abs=0.1)
     assert axes.yaxis.get_major_formatter()(0.5) == "50%"
     assert list_legend(figure) == ["Dion", "AdamW", "One site is faster"]
+
+
+def compare_costs(write_run, names=("adamw", "muon", "dion")):
+    """Compare methods with equal losses, each of which sends less and computes longer than the one before."""
+    costs = {
+        "adamw": {"sent": 1e6, "flop_seconds": 0.01},
+        "muon": {"sent": 1e5, "flop_seconds": 0.02},
+        "dion": {"sent": 1e4, "flop_seconds": 0.05},
+    }
+    rates = [1e6, 1e7, 1e8, 1e9, 1e10]
+    return compare([write_run(name, optimizer=name, retimed=rates, **costs[name]) for name in names])
+
+
+def list_rings(figure):
+    return {line.get_gid(): line.get_xydata()[0] for line in figure.axes[0].lines if "ring" in (line.get_gid() or "")}
+
+
+def test_a_ring_marks_where_each_method_stops_beating_the_uncompressed_one(write_run):
+    rings = list_rings(plot_time_vs_bandwidth(compare_costs(write_run)))
+    expected = {"ring Muon": 8 * (1e6 - 1e5) / 0.01, "ring Dion": 8 * (1e6 - 1e4) / 0.04}
+    assert {name: rate for name, (rate, _) in rings.items()} == pytest.approx(expected, rel=0.01)
+    for rate, height in rings.values():
+        assert height == pytest.approx(200 * (0.01 + 8e6 / rate))
+
+
+def test_a_crossover_that_limits_a_range_gets_no_ring(write_run):
+    comparison = compare_costs(write_run, ("adamw", "muon"))
+    assert len(comparison.ranges) == 2
+    assert list_rings(plot_time_vs_bandwidth(comparison)) == {}
+
+
+def test_a_speedup_is_the_time_of_the_baseline_over_that_of_the_method(write_run):
+    comparison = compare_costs(write_run)
+    [axes] = plot_speedup_vs_bandwidth(comparison, "AdamW").axes
+    lines = {line.get_label(): line for line in axes.lines}
+    curves = comparison.time_curves
+    for label, curve in curves.items():
+        expected = [curves["AdamW"][rate] / curve[rate] for rate in (1e6, 1e10)]
+        assert lines[label].get_ydata()[[0, -1]] == pytest.approx(expected)
+        assert axes.get_ylim()[0] < min(expected) <= max(expected) < axes.get_ylim()[1]
+    assert axes.get_yscale() == "log"
 
 
 def test_the_bars_and_rows_of_a_partition_have_its_sizes(write_run):

@@ -199,6 +199,8 @@ def test_a_summary_has_at_most_thirty_lines_and_counts_the_notes_that_it_omits(
     assert report_command.MAX_LINES - 2 <= len(brief.splitlines()) <= report_command.MAX_LINES
     omitted = int(re.search(r"Note: (\d+) more are in the report", brief)[1])
     assert brief.count("Note: ") - 1 + omitted >= report(verbose=True).count("Note: ") > 6
+    monkeypatch.setattr(report_command, "MAX_LINES", 0)
+    assert len(re.findall(r"^(?:Note: | {6}\S)", report(verbose=False), re.MULTILINE)) == 3
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from itertools import groupby, product
 
 import numpy as np
 import pytest
@@ -9,8 +10,9 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.reports.compare.comparison import Alternative, compare
+from simdist.reports.compare.fastest_ranges import FastestRange
 from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.compare.winners import list_winners, winners_hold
+from simdist.reports.compare.winners import _have_shared_order, list_winners, winners_hold
 from simdist.reports.page.headline import build_conclusion, state_conclusion
 from simdist.reports.page.html_report import build_report_data
 from simdist.reports.simulation import event_step_times, run_simulator
@@ -236,3 +238,15 @@ def test_tf32_is_tested_where_it_shortens_an_update(tmp_path, label, compute, is
     plan_run(tmp_path, label, compute=compute)
     changes = [one.changes for one in list_alternatives(build_comparison([tmp_path]))]
     assert ({"compute.tf32": True} in changes) == is_tested
+
+
+def test_orders_of_winners_are_shared_only_from_the_first_range_to_the_last():
+    def build_ranges(names):
+        return [FastestRange(1.0, 2.0, tuple(labels)) for labels in names]
+
+    orders = [order for length in (1, 2, 3) for order in product("ABC", repeat=length)]
+    for stated, varied in product(orders, repeat=2):
+        is_same = [name for name, _ in groupby(stated)] == [name for name, _ in groupby(varied)]
+        assert _have_shared_order(build_ranges(stated), build_ranges(varied)) == is_same
+    assert _have_shared_order(build_ranges(["AB", "C"]), build_ranges(["A", "B", "C"]))
+    assert not _have_shared_order(build_ranges(["C", "AB"]), build_ranges(["A", "B", "C"]))

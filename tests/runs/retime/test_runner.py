@@ -14,7 +14,7 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.runs.retime.runner import MAX_TRACED_NETWORKS
+from simdist.runs.retime.runner import MAX_TRACED_NETWORKS, retime_run
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
@@ -199,6 +199,14 @@ def test_without_out_the_run_folder_takes_them(folders: Folders, tmp_path: Path)
     found = sorted(folder.name for folder in (copy / "retimed").iterdir())
     assert found == ["bandwidth=1Gbit-s", "bandwidth=1Mbit-s"]
     assert (copy / "steps.parquet").read_bytes() == before
+
+
+def test_traces_can_be_left_out(folders: Folders) -> None:
+    run = folders.run(scenario("adamw", STAR))
+    for traces in (False, True):
+        out = folders.fresh()
+        retime_run(run, {"network.bandwidth": ["1Mbit/s"]}, target=out, traces=traces)
+        assert len(list(out.glob("*/trace.json"))) == traces
 
 
 @pytest.mark.slow
