@@ -42,7 +42,8 @@ def ef(codec: references.C, reduction: str, **settings: Any) -> Make:
 
 
 def powersgd(**settings: Any) -> PowerSGD:
-    return PowerSGD(rank=2, min_rate=0.9, **settings)
+    """The reference factors each shard's rows; ``test_powersgd_whole.py`` tests whole matrices."""
+    return PowerSGD(rank=2, min_rate=0.9, matrices="shard", **settings)
 
 
 TOPK = "topk(k=4, values=fp64)"

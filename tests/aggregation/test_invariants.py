@@ -213,7 +213,8 @@ def test_padding_rows_stay_exactly_zero(key: str) -> None:
             for axis, of in (("shards", real), ("replicas", real[rows_of(name, mesh, worker)])):
                 state = fed.memories[-1][worker].get(f"{axis}/{name}")
                 for x in tensors(state) if state is not None else []:
-                    if x.numel() == of.numel():
+                    # A right factor, which has a row for each column, can have as many elements by chance.
+                    if x.numel() == of.numel() and x is not getattr(state, "right", None):
                         assert not x.reshape(of.shape)[of == 0].any(), type(state).__name__
 
 
