@@ -60,6 +60,13 @@ def assert_original_losses(run, steps=None):
     assert losses[:steps] == pytest.approx(read_json(run / "losses.json")[:steps], rel=1e-5)
 
 
+def assert_kept_steps(steps, stored, release):
+    """Compare the steps before the interruption with the stored ones, for a run that was timed as on a GPU."""
+    if release == "f1ff3b83":  # resuming retimes them, because this release had another model of GPU passes
+        stored = stored.drop(columns=["simulated_seconds", "compute_seconds", "exposed_comm_seconds"])
+    pd.testing.assert_frame_equal(steps[stored.columns][:INTERRUPT_AT], stored, check_exact=True)
+
+
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CHECKPOINTED)
 def test_resume_continues_from_saved_state(case, tmp_path):
@@ -112,7 +119,7 @@ def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, m
     before = pd.read_parquet(run / CHECKPOINT / "steps.parquet")
     resume(run, {}, False)
     steps = pd.read_parquet(run / "steps.parquet")
-    assert steps[before.columns][:INTERRUPT_AT].equals(before)
+    assert_kept_steps(steps, before, release)
     # The run is in float64, and a lost residual changes its losses only slightly.
     assert steps.train_loss.tolist() == pytest.approx(read_json(run / "losses.json"), rel=1e-8)
 

@@ -75,7 +75,7 @@ def test_lora_run_on_chat_records_opens_and_resumes(release, tmp_path):
     assert trained == {name for name in before if "lora_" in name} != set()
     assert read_json(run / "model/adapter_config.json")["r"] == 2
     stored = pandas.read_parquet(run / test_checkpoints.CHECKPOINT / "steps.parquet")
-    assert resumed.steps[stored.columns][:INTERRUPT_AT].equals(stored)
+    test_checkpoints.assert_kept_steps(resumed.steps, stored, release)
 
 
 def test_checkpoint_opens_after_a_later_release_failed_to_resume_it(tmp_path):
