@@ -80,8 +80,10 @@ def test_bytes_between_replicas_do_not_depend_on_the_layout(family, shards, expe
             scenario = override(scenario, {"optimizer.form": "replicated"})
         return scenario.workers * sum(size for (_, axis), size in plan(scenario).sent.items() if axis == "replicas")
 
-    # Every tensor-parallel worker sends the norms and routers.
     expected = count_sent(shards=1, experts=1, tensor=1)
+    # Every tensor-parallel worker sends the 17 norms and the 8 routers. Only beside PowerSGD's factors does that count.
+    if family.label == "PowerSGD":
+        expected += 2 * (tensor - 1) * 4 * (17 + 8 * EXPERTS) * 512
     assert count_sent(shards=shards, experts=experts, tensor=tensor) == pytest.approx(expected, rel=0.02)
 
 
