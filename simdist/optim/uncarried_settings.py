@@ -153,7 +153,7 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
 
 def _compare_with_fsdp(scenario: Scenario, model: nn.Module) -> Iterator[tuple[str, Any, str]]:
     """Yield (key, value, reason) for the codecs of ``scenario`` that differ from the dtypes that FSDP2 sends."""
-    policies = [group.mp_policy for group in list_fsdp_groups(model)]
+    policies = [param.mp_policy for group in list_fsdp_groups(model) for param in group.fsdp_params]
     sent = {
         "params": {one.param_dtype for one in policies},
         "grads": {one.reduce_dtype or one.param_dtype for one in policies},
