@@ -9,10 +9,14 @@ from pathlib import Path
 
 import torch
 
+from simdist.errors import InputError
 from simdist.workloads.data.file_lists import FileEntry, shuffle_key
 
-#: Size of the ``stdlib`` corpus in bytes. Python 3.11 has about 10.5 MB of sources.
+#: Size of the ``stdlib`` corpus in bytes.
 STDLIB_BYTES = 8_000_000
+
+#: Names the standard library of another Python, so that a run which started on that one can be resumed.
+STDLIB_VARIABLE = "SIMDIST_STDLIB"
 
 _NOT_STDLIB = frozenset(
     {
@@ -26,9 +30,16 @@ _NOT_TORCH = frozenset({"testing", "__pycache__"})
 
 
 def read_stdlib_files() -> dict[str, bytes]:
-    """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library, by file name."""
+    """Return the first :data:`STDLIB_BYTES` bytes of the running interpreter's standard library, by file name.
+
+    Raises:
+        InputError: if :data:`STDLIB_VARIABLE` names a folder that is no standard library.
+    """
+    root = Path(os.environ.get(STDLIB_VARIABLE) or sysconfig.get_path("stdlib"))
+    if STDLIB_VARIABLE in os.environ and not (root / "os.py").is_file():
+        raise InputError(f"{STDLIB_VARIABLE}: got {str(root)!r}; expected a folder with os.py, as /usr/lib/python3.11")
     # _sysconfigdata contains build paths, which differ between installations of the same version.
-    return _sources(Path(sysconfig.get_path("stdlib")), _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
+    return _sources(root, _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
 
 
 def read_torch_files() -> dict[str, bytes]:

@@ -1,0 +1,45 @@
+"""A run on the default corpus, which is the standard library of its Python, resumes under another Python."""
+
+import pytest
+
+import simdist
+from simdist.errors import InputError
+from simdist.workloads.data import corpus
+
+SCENARIO = {
+    "steps": 4,
+    "workload": {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "validation_batches": 1},
+    "optimizer": {"name": "sgd", "lr": 0.1},
+    "checkpoint": {"every": 2},
+}
+
+
+@pytest.fixture
+def use_library(monkeypatch):
+    def use(folder):
+        monkeypatch.setenv("SIMDIST_STDLIB", str(folder))
+        corpus._load_sources.cache_clear()
+
+    yield use
+    corpus._load_sources.cache_clear()
+
+
+def test_a_run_resumes_with_the_library_that_it_started_on(tmp_path, use_library):
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib" / "os.py").write_text("".join(f"x{at} = {at}\n" for at in range(500)))
+    use_library(tmp_path / "lib")
+    scenario = simdist.Scenario.from_dict(SCENARIO)
+    whole = simdist.run(scenario, tmp_path / "whole", progress=False)
+    started = simdist.run(scenario, tmp_path / "started", steps=2, progress=False)
+    use_library("")
+    with pytest.raises(InputError, match=r"data has changed.*expected SIMDIST_STDLIB to name"):
+        simdist.resume(started.folder, settings={"steps": 4}, progress=False)
+    use_library(tmp_path / "lib")
+    resumed = simdist.resume(started.folder, settings={"steps": 4}, progress=False)
+    assert resumed.summary["params_sha256"] == whole.summary["params_sha256"]
+
+
+def test_a_folder_that_is_no_library_is_refused(tmp_path, use_library):
+    use_library(tmp_path)
+    with pytest.raises(InputError, match=r"SIMDIST_STDLIB: .* expected a folder with os\.py"):
+        corpus.load_corpus("stdlib")
