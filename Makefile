@@ -1,7 +1,8 @@
 # make demo | install | test | test-all | fidelity | bench | lint | format | clean; each target installs what it needs.
 
 SHELL := bash -o pipefail
-PYTHON ?= python3
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 BIN := .venv/bin
 STAMP := .venv/.installed
 RUNTIME := .venv/.installed-runtime
@@ -18,13 +19,8 @@ PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscop
 # Record each test's duration; `python -m tests.slowest_files build/durations/*.xml` adds them up by file.
 DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 
-# `make test-lowest` has its own environment. LOWEST_TESTS selects its tests; the ignored files name operators and
-# optimizers that the oldest versions lack.
-LOWEST := build/lowest
-LOWEST_TESTS ?= tests/api tests/commands tests/files tests/loss_logs tests/storage tests/reports tests/scenario tests/tracking tests/workloads \
-	tests/ray/test_engine.py --ignore-glob='*/test_flops_*.py' --ignore=tests/scenario/test_torch_optimizer_scenarios.py
-
-# So does `make test-latest`. After the quick suite, it runs the slow tests of what depends most on torch and Ray.
+# `make test-latest` has its own environment. After the quick suite, it runs the slow tests of what depends most on
+# torch and Ray.
 LATEST ?= build/latest
 LATEST_TESTS ?= tests/parallelism/test_real_*.py tests/parallelism/test_fsdp_streams.py \
 	tests/parallelism/test_memory_model.py tests/engines/ipc tests/optim tests/launcher tests/ray
@@ -38,21 +34,21 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install install-runtime demo test test-changed test-selection test-slow test-all test-gpu test-mutations test-torchtitan test-launcher-versions test-latest install-latest test-lowest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-changed test-selection test-slow test-all test-gpu test-mutations test-torchtitan test-launcher-versions test-latest install-latest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
-install: $(STAMP) ## create .venv with simdist, its extras and the tools (PYTHON=python3.12 selects the interpreter)
+install: $(STAMP) ## create .venv with simdist, its extras and the tools (PYTHON=PATH selects the interpreter)
 
 install-runtime: $(RUNTIME) ## create .venv with simdist and its required packages only
 
 # Compiling the flow solver here spares the first large simulation several seconds.
-$(RUNTIME): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 14))' || \
-		{ echo "simdist: got `$(PYTHON) --version 2>&1` as $(PYTHON); expected Python 3.10 to 3.14: make $(MAKECMDGOALS) PYTHON=python3.12" >&2; exit 2; }
-	@echo "Installing simdist and its pinned packages in .venv; this takes about a minute."
-	@$(PYTHON) -m venv .venv
+$(RUNTIME): pyproject.toml constraints.txt .python-version
+	@case "`$(PYTHON) --version 2>&1`" in "Python $(PYTHON_VERSION)."*) ;; *) \
+		echo "simdist: $(PYTHON) is not Python $(PYTHON_VERSION). Install that version, or name it: make $(MAKECMDGOALS) PYTHON=PATH" >&2; exit 2 ;; esac
+	@echo "Installing simdist and its pinned packages in .venv; this takes about two minutes."
+	@test "`$(BIN)/python -VV 2>&1`" = "`$(PYTHON) -VV`" || $(PYTHON) -m venv --clear .venv
 	@$(PIP_INSTALL) hatchling editables $(SHOWN)
 	@$(PIP_INSTALL) --no-build-isolation --editable . $(SHOWN)
 	@$(BIN)/python -c 'from simdist.network.flow_solver import load_compiled_kernel; load_compiled_kernel()'
@@ -115,7 +111,7 @@ test-launcher-versions: $(STAMP) ## run the tests of the launcher and simdist.op
 		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/launcher tests/optim || exit; \
 	done
 
-test-latest: install-latest ## test the newest versions that pyproject.toml allows (PYTHON=python3.14; not in CI)
+test-latest: install-latest ## test the newest versions that pyproject.toml allows (not in CI)
 	$(subst $(BIN),$(LATEST)/bin,$(PYTEST)); quick=$$?; \
 		$(subst $(BIN),$(LATEST)/bin,$(PYTEST)) $(SLOW) $(LATEST_TESTS) && exit $$quick
 
@@ -125,21 +121,6 @@ install-latest:
 	$(LATEST)/bin/python -m pip install --quiet --no-compile --upgrade --upgrade-strategy eager hatchling --editable '.[dev]'
 	@$(LATEST)/bin/python --version
 	@$(LATEST)/bin/python -m pip freeze | grep -E '^(numpy|ray|torch|transformers)=='
-
-test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)
-	$(subst $(BIN),$(LOWEST)/bin,$(PYTEST)) -o filterwarnings= $(LOWEST_TESTS)
-
-# Turn each lower bound into a pin, but keep the tested versions of the test tools.
-$(LOWEST)/.installed: pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 11))' || \
-		{ echo "simdist: the oldest versions need Python 3.10 or 3.11: make test-lowest PYTHON=python3.11" >&2; exit 2; }
-	$(PYTHON) -m venv --clear $(LOWEST)
-	sed -n '/^dependencies = /,/^docs = /p' pyproject.toml | grep -oE '"[A-Za-z0-9_.-]+>=[0-9.]+' | \
-		sed 's/"//; s/>=/==/' > $(LOWEST)/pins.txt
-	grep -E '^(pytest|hypothesis)' constraints.txt > $(LOWEST)/tools.txt
-	$(LOWEST)/bin/python -m pip install --quiet --constraint $(LOWEST)/pins.txt --requirement $(LOWEST)/tools.txt \
-		--editable '.[all,tensorboard,wandb]'
-	@touch $@
 
 fidelity: $(STAMP) ## compare simulated times with the committed measurements
 	$(BIN)/python -m analysis.fidelity

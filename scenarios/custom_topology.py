@@ -24,7 +24,7 @@ class Dumbbell(Topology):
     topology: str = "dumbbell"
     rack_bandwidth: Rate = 10e9
 
-    def graph(self, hosts: int) -> "nx.DiGraph[str]":
+    def graph(self, hosts: int) -> nx.DiGraph[str]:
         graph: nx.DiGraph[str] = nx.DiGraph()
         for index, host in enumerate(self.hosts(hosts)):
             add_link(graph, host, "left" if 2 * index < hosts else "right", self.rack_bandwidth, 5e-6)

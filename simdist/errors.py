@@ -81,7 +81,7 @@ def trap_exit(kind: type[SimdistError]) -> Iterator[None]:
     """
     try:
         yield
-    except (Exception, KeyboardInterrupt, GeneratorExit):
+    except Exception, KeyboardInterrupt, GeneratorExit:
         raise
     except BaseException as error:
         got = f"{type(error).__name__}({error})"

@@ -15,7 +15,7 @@ from pathlib import Path
 import networkx as nx
 
 ROOT = Path(__file__).parents[1]
-AFFECTING_ALL = {"pyproject.toml", "constraints.txt", "tests/conftest.py", "tests/sampling.py"}
+AFFECTING_ALL = {".python-version", "pyproject.toml", "constraints.txt", "tests/conftest.py", "tests/sampling.py"}
 #: These tests read files, instead of importing them.
 READERS = {
     ".md": ("tests/pages/", "tests/test_docs.py"),

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-from packaging.markers import Marker
 from packaging.requirements import Requirement
 
 import simdist
@@ -17,7 +16,6 @@ PROJECT = (ROOT / "pyproject.toml").read_text("utf-8")
 CONSTRAINTS = [
     Requirement(line) for line in (ROOT / "constraints.txt").read_text("utf-8").splitlines() if not line.startswith("#")
 ]
-PYTHONS = ["3.10", "3.11", "3.12", "3.13", "3.14"]
 
 
 def normalize_name(name: str) -> str:
@@ -31,8 +29,12 @@ def test_versions_agree() -> None:
     )
 
 
-@pytest.mark.parametrize("python", PYTHONS)
-def test_direct_dependencies_are_pinned(python: str) -> None:
+def test_the_package_requires_the_python_that_make_installs() -> None:
+    python = (ROOT / ".python-version").read_text("utf-8").strip()
+    assert f'requires-python = ">={python},' in PROJECT
+
+
+def test_direct_dependencies_are_pinned() -> None:
     wanted = [Requirement(text) for text in re.findall(r'"([A-Za-z][\w.-]*(?:>=[\d.]+)?)",?', dependencies())]
     assert len(wanted) > 15
     pins: dict[str, str] = {}
@@ -40,11 +42,10 @@ def test_direct_dependencies_are_pinned(python: str) -> None:
         (specifier,) = pin.specifier
         assert specifier.operator == "==", pin
         assert "+" not in specifier.version, f"{pin}: a local tag exists on one machine only"
-        if applies(pin.marker, python):
-            assert normalize_name(pin.name) not in pins, f"{pin}: two pins for Python {python}"
-            pins[normalize_name(pin.name)] = specifier.version
+        assert normalize_name(pin.name) not in pins, f"{pin} is pinned twice"
+        pins[normalize_name(pin.name)] = specifier.version
     for requirement in wanted:
-        assert normalize_name(requirement.name) in pins, f"{requirement} has no pin for Python {python}"
+        assert normalize_name(requirement.name) in pins, f"{requirement} has no pin"
         assert requirement.specifier.contains(pins[normalize_name(requirement.name)]), requirement
 
 
@@ -52,10 +53,6 @@ def dependencies() -> str:
     """Return the dependency lists in pyproject.toml, without simdist's own extras."""
     start = PROJECT.index("dependencies = [")
     return re.sub(r'"simdist-testbed\[.*?\]"', "", PROJECT[start : PROJECT.index("[project.scripts]")])
-
-
-def applies(marker: Marker | None, python: str) -> bool:
-    return marker is None or marker.evaluate({"python_version": python})
 
 
 @pytest.mark.sample(30)

@@ -3,7 +3,7 @@
 #   docker build --file analysis/cluster/Dockerfile .
 #   docker build --file analysis/cluster/Dockerfile --build-arg DEVICE=gpu .
 ARG DEVICE=cpu
-FROM rayproject/ray:2.60.0-py311-${DEVICE}
+FROM rayproject/ray:2.61.0-py314-${DEVICE}
 ARG DEVICE
 COPY --chown=ray:users . /simdist
 # PyPI's torch is the CUDA build; the extra index has the much smaller CPU build.

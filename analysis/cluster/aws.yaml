@@ -1,6 +1,6 @@
 # Amazon EC2: a CPU head that only drives runs, and up to 8 CPU or GPU machines that come and go with the work.
 #
-#   pip install boto3 s3fs "ray[default]==2.60.0"; aws configure
+#   pip install boto3 s3fs "ray[default]==2.61.0"; aws configure
 #   ray get-auth-token --generate                # once; the cluster's key, in ~/.ray/auth_token
 #   export RAY_AUTH_MODE=token
 #   ray up analysis/cluster/aws.yaml             # from the clone's root, which travels along
@@ -76,12 +76,12 @@ rsync_filter: [".gitignore"]
 # one virtual environment with the tested versions; Python must be the same on all machines and on yours
 setup_commands:
   - curl -LsSf https://astral.sh/uv/install.sh | sh
-  - ~/.local/bin/uv venv --python 3.11 --seed --allow-existing ~/simdist-venv
+  - ~/.local/bin/uv venv --python 3.14 --seed --allow-existing ~/simdist-venv
   # PyPI's torch is the CUDA build; machines without a GPU driver get the much smaller CPU build.
   - >-
     ~/simdist-venv/bin/python -m pip install --quiet --constraint ~/simdist/constraints.txt
     $(command -v nvidia-smi >/dev/null || echo --extra-index-url https://download.pytorch.org/whl/cpu)
-    ~/simdist "ray[default]==2.60.0" boto3 s3fs
+    ~/simdist "ray[default]==2.61.0" boto3 s3fs
   # `ray down`, `ray exec` and `ray attach` use the login shell's PATH.
   - >-
     grep -q simdist-venv ~/.bashrc ||

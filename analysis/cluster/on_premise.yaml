@@ -11,7 +11,7 @@
 # `ray down` stops the head, and the workers exit once they cannot reach it. Ray detects each machine's GPUs, and the
 # head needs none; to use them, add `--set engine.device=cuda`.
 #
-# Change: head_ip, worker_ips and their number, ssh_user. Each machine needs python3.11 with venv, and glibc 2.28.
+# Change: head_ip, worker_ips and their number, ssh_user. Each machine needs python3.14 with venv, and glibc 2.28.
 cluster_name: simdist
 
 provider:
@@ -36,10 +36,10 @@ rsync_filter: [".gitignore"]
 
 # one virtual environment with the tested versions; Python must be the same on all machines and on yours
 setup_commands:
-  - python3.11 -m venv ~/simdist-venv
+  - python3.14 -m venv ~/simdist-venv
   - >-
     ~/simdist-venv/bin/python -m pip install --quiet --constraint ~/simdist/constraints.txt
-    ~/simdist "ray[default]==2.60.0"
+    ~/simdist "ray[default]==2.61.0"
   # `ray down`, `ray exec` and `ray attach` use the login shell's PATH.
   - >-
     grep -q simdist-venv ~/.bashrc ||

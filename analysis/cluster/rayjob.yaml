@@ -24,7 +24,7 @@ spec:
   # Each retry gets a new cluster, and continues from the last checkpoint in the bucket.
   backoffLimit: 5
   rayClusterSpec:
-    rayVersion: "2.60.0"
+    rayVersion: "2.61.0"
     # a random key for this cluster, made by the operator
     authOptions:
       mode: token

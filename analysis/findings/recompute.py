@@ -70,7 +70,7 @@ def read(study: str, name: str) -> pd.DataFrame:
         rows = (found.assign(step="last") if once else found).set_index([*ROWS[name], "method"]).iloc[:, 0].unstack()
         if rows.isna().any(axis=None):
             method = rows.columns[rows.isna().any()][0]
-            place = ", ".join(map("{} {}".format, ROWS[name], rows.index[rows[method].isna()][0]))
+            place = ", ".join(map("{} {}".format, ROWS[name], rows.index[rows[method].isna()][0], strict=True))
             sys.exit(f"{path}: no row for {method} at {place}; every method needs the same rows")
     return found
 

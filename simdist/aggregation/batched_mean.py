@@ -50,9 +50,8 @@ async def combine_in_batches(
                 gradients[first.name], states[first.name], first
             )
             return
-        batch = _BatchContext(
-            **vars(first) | {"shape": (prod(first.shape),), "batched_channels": tuple(contexts[name] for name in names)}
-        )
+        changes: dict[str, Any] = {"shape": (prod(first.shape),), "batched_channels": tuple(map(contexts.get, names))}
+        batch = _BatchContext(**vars(first) | changes)
         x = torch.stack([contexts[name].flat(gradients[name]) for name in names])
         state = states[first.name]._make(map(torch.stack, zip(*(states[name] for name in names), strict=True)))
         mean, state = await method.mean(x, state, batch)

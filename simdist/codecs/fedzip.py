@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.codecs.codec import Messages, Noise, codecs
 from simdist.codecs.symbol_coding import SYMBOL_CODES, Symbols, read_integers, write_integers

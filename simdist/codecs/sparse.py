@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from abc import ABC
 from collections.abc import Callable, Sequence
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 import torch
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs

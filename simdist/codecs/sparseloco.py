@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, Self
 
 import torch
 from pydantic import AfterValidator, model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.codecs.bit_packing import pack, unpack
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs

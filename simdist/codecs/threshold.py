@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 import torch
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.codecs.codec import Messages, Noise, codecs
 from simdist.codecs.deterministic_sum import tree_sum

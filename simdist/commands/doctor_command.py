@@ -77,7 +77,7 @@ def _checks() -> Iterator[tuple[str, str, str]]:
             f"with: pip install {shlex.quote(str(INSTALL_ROOT))}"
         ) from None
     python_range = str(package["Requires-Python"])
-    problem = f"Python: expected {python_range}: make install PYTHON=python3.12"
+    problem = f"Python: expected {python_range}: make install PYTHON=python3.14"
     yield (
         "Python",
         f"{platform.python_version()} in {sys.prefix}",

@@ -57,7 +57,7 @@ def _run_in_new_process(check: Callable[[], Finding]) -> dict[str, Any]:
             result: dict[str, Any] = ours.recv()
             process.join(CHECK_SECONDS)
             return result
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             process.join()
             return {"passed": False, "text": f"the process ended with status {process.exitcode}"}
         finally:

@@ -153,7 +153,9 @@ def _describe_steps(summary: Mapping[str, Any], where: str) -> list[str]:
             for kind in kinds[:_MAX_LISTED]
         ]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines += ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in rows]
+        lines += [
+            "  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=True)]) for row in rows
+        ]
     loss = "" if summary["final_train_loss"] is None else f", final loss {summary['final_train_loss']:.4g}"
     if has_steps:
         total = format_time(summary["simulated_seconds"])

@@ -9,7 +9,7 @@ import os
 import traceback
 from collections.abc import Callable
 from contextlib import redirect_stdout
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import typer
 
@@ -17,8 +17,6 @@ from simdist.errors import InputError, RunError, SimdistError, trap_exit
 from simdist.machine.default_device import suspend_default_device
 from simdist.machine.safe_stdio import check_stdout_complete
 from simdist.url_redaction import redact, redact_data
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 #: Number of characters kept at each end of a very long line in an error message.
 _KEPT_CHARACTERS = 1000
@@ -31,7 +29,7 @@ def set_debug(debug: bool) -> None:
     options["debug"] = debug or os.environ.get("SIMDIST_DEBUG", "") not in ("", "0")
 
 
-def handle_output(command: F) -> F:
+def handle_output[F: Callable[..., Any]](command: F) -> F:
     """Wrap a command with ``--json`` output and the conversion of exceptions to a message and an exit status.
 
     A command prints human-readable text and returns the same information as plain data. If its ``as_json`` argument is

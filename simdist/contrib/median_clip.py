@@ -46,7 +46,7 @@ class MedianClip(Rule):
     operations: ClassVar[float] = 7.0
 
     @model_validator(mode="after")
-    def _reject_unused_mu(self) -> "MedianClip":
+    def _reject_unused_mu(self) -> MedianClip:
         if self.distance != "huber" and self.mu != MedianClip.model_fields["mu"].default:
             raise ValueError(f"got mu {self.mu:g}, which distance {self.distance!r} ignores; expected distance=huber")
         return self

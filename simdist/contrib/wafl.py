@@ -39,7 +39,7 @@ class WAFL(FederatedSchedule):
     samples_once: ClassVar[bool] = False
 
     @model_validator(mode="after")
-    def _reject_divergence(self) -> "WAFL":
+    def _reject_divergence(self) -> WAFL:
         if self.step_size * self.gamma >= 2:
             raise ValueError(
                 f"got step_size {self.step_size:g} with gamma {self.gamma:g}, for which the ascent does not converge; "

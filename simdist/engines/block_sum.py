@@ -140,7 +140,7 @@ class BlockSum:
         self._partial = {(0, self._group.size): total}
         return total
 
-    def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived, None]:
+    def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived]:
         """Send this process's partial sums (over the ranks that it simulates) to all other processes in one round.
 
         ``select(x, ranks)`` is the part of a partial sum x that the receiving ranks need. The generator yields once to
@@ -156,7 +156,7 @@ class BlockSum:
         remote = {node: next(arrived[b]) for b, ranks in group.others.items() for node in group.list_subtrees(ranks)}
         self._partial = own | remote
 
-    def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
+    def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived]:
         """Run an all-reduce as reduce-scatters, then all-gathers. Yields whenever processes must exchange messages.
 
         ``levels`` comes from :func:`_plan_levels`. Processes reduce within each machine first, then across machines.
@@ -171,7 +171,7 @@ class BlockSum:
             total = yield from self._all_gather(total, upper, lower)
         self._partial = {(0, self._group.size): total.view(shape)}
 
-    def _reduce_scatter(self, lower: _Level, upper: _Level) -> Generator[None, _Arrived, None]:
+    def _reduce_scatter(self, lower: _Level, upper: _Level) -> Generator[None, _Arrived]:
         """Run one reduce-scatter of a hierarchical all-reduce among processes, replacing the local partial sums.
 
         Process p starts with the partial sums that ``lower[p]`` describes. It ends with those of ``upper[p]``.

@@ -137,7 +137,7 @@ def _place_storage(device: torch.device, storage: Any, saved_from: str) -> Any:
 def _reject_other_data() -> Iterator[None]:
     try:
         yield
-    except (torch.OutOfMemoryError, SimdistError):  # a RunError is a RuntimeError, but here the download has failed
+    except torch.OutOfMemoryError, SimdistError:  # a RunError is a RuntimeError, but here the download has failed
         raise
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
         # Omit torch's message, which recommends loading the file unsafely.

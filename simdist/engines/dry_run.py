@@ -108,7 +108,7 @@ class MetaDescriptors:
                 return x.new_empty(collective_output_shape(request)), self._encode(request)
             options = {**vars(request), "axis": request.axis.name, "tensor": x.shape, "label": x.dtype}
         coding = {**vars(request.label), "tensor": request.axis.size}
-        key = type(request), *options.values(), *coding.values()
+        key: tuple[Any, ...] = type(request), *options.values(), *coding.values()
         name = request.label.tensor
         known = self._known.get(key)
         if known is None:

@@ -10,10 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Self
 
 import torch
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.engines.checkpoint_state import SerializedBlock
 from simdist.engines.codec_selection import WireCodecs

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -271,7 +272,8 @@ class RequestCodec:
         request = self.request
         root = request.root if isinstance(request, Broadcast) else 0
         gradients = request.gradients if isinstance(request, Reduce) else ()
-        key = type(request), request.axis.name, request.axis.size, request.label, root, gradients, sent
+        kind: Any = type(request)
+        key = kind, request.axis.name, request.axis.size, request.label, root, gradients, sent
         if (ops := self.cache.get(key)) is None:
             if len(self.cache) >= _MAX_CACHED_DESCRIPTORS:
                 self.cache.clear()

@@ -85,7 +85,7 @@ class TransferProbe:
         self._timeouts = Counter[int]()
         self._now = 0.0
 
-    def iter_transfers(self, mesh: MeshShape, workers: range, seed: int) -> Generator[Transfer, None, None]:
+    def iter_transfers(self, mesh: MeshShape, workers: range, seed: int) -> Generator[Transfer]:
         """Yield each counted transfer of ``workers``. They run only as far as the caller reads."""
         running = {index: self._drive(mesh, index, seed) for index in workers}
         self._ready.extend(workers)
@@ -108,7 +108,7 @@ class TransferProbe:
                 return
             state, _ = await self._program.step(worker, state, step)
 
-    def _drive(self, mesh: MeshShape, index: int, seed: int) -> Generator[None, None, None]:
+    def _drive(self, mesh: MeshShape, index: int, seed: int) -> Generator[None]:
         """Answer the requests of one worker, and pause after each wave and while it waits for a message."""
         worker = replace(make_meta_worker(mesh, index, seed), ops=PlaceholderOps(index, self.block_results))
         worker.ops.offers_uniform_calls = self._shared is not None

@@ -75,8 +75,8 @@ def _select_own(messages: Tensor, channel: Channel) -> Tensor:
         own: Tensor = channel.axis.share(messages, -2)
         return own.squeeze(-2)
     # The dimensions of stacked workers must come first.
-    own = channel.axis.share(messages.movedim(0, -3), -2)
-    return own.movedim(-3, 0).squeeze(-2)
+    share: Tensor = channel.axis.share(messages.movedim(0, -3), -2)
+    return share.movedim(-3, 0).squeeze(-2)
 
 
 async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) -> tuple[Tensor, Tensor]:

@@ -65,7 +65,7 @@ def read_json_or_empty(file: Path) -> dict[str, Any]:
     """Return the JSON object in a stored file without validation, or an empty one if the file is missing or damaged."""
     try:
         contents = json.loads(file.read_bytes()) if file.is_file() else {}
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return contents if isinstance(contents, dict) else {}
 

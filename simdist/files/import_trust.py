@@ -241,7 +241,7 @@ def _is_installed(where: str) -> bool:
         return False
     try:
         spec = importlib.util.find_spec(where.partition(".")[0])  # Locates the package without importing it.
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
     if spec is None:
         return False

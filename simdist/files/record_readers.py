@@ -112,7 +112,7 @@ def starts_with_json_rows(file: BinaryIO, encoding: str, field: str | None) -> b
         return True
     try:
         first, end = json.JSONDecoder().raw_decode(head, array.end() if array else 0)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     if not isinstance(first, dict):
         return False
@@ -314,5 +314,5 @@ def list_columns(path: Path) -> list[str]:
         with path.open("rb") as file:
             streamed = path.suffix.lower() == ".arrow"
             return list((pyarrow.ipc.open_stream(file).schema if streamed else pyarrow.parquet.read_schema(file)).names)
-    except (OSError, UnicodeError, pyarrow.ArrowException):
+    except OSError, UnicodeError, pyarrow.ArrowException:
         return []

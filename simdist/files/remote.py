@@ -123,7 +123,7 @@ class UrlFolder:
         """Read the remote index of file sizes and SHA-256 hashes; return ``{}`` if it is missing or corrupt."""
         try:
             index = json.loads(self.store.cat_file(self.path(INDEX_FILE)))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return {}
         return index if isinstance(index, dict) else {}
 

@@ -78,7 +78,7 @@ class LocalRank:
                 elif not isinstance(message, Heartbeat):
                     self.exited = isinstance(message, Exit)
                     yield message, self._read_input(message) if isinstance(message, Call) else None
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             closed = True
         # The connection stays open while a data loader that the rank forked is alive.
         if not self.exited and (closed or (self.has_ended() and not self._poller.poll(0))):
@@ -173,7 +173,7 @@ def _list_torch_imports(spec: ScriptSpec) -> list[str]:
     """Return the modules of torch that the script imports at its top level."""
     try:
         statements = [] if spec.module else ast.parse(Path(spec.directory, spec.script).read_bytes()).body
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return []
     names = [alias.name for node in statements if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module or "" for node in statements if isinstance(node, ast.ImportFrom)]

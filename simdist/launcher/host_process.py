@@ -82,7 +82,7 @@ class HostProcess:
         """Wait for the host's next message. An outcome is the last one."""
         try:
             message: HostMessage = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return Outcome("the process that hosts the ranks ended unexpectedly, perhaps for lack of memory")
         return message
 
@@ -102,7 +102,7 @@ class HostProcess:
                     break
 
 
-def run_on_local_host(spec: ScriptSpec, stdout: int | None = None) -> Generator[HostMessage, None, None]:
+def run_on_local_host(spec: ScriptSpec, stdout: int | None = None) -> Generator[HostMessage]:
     """Run a script's ranks on this machine until the generator is closed; yield their steps and then the outcome.
 
     Args:

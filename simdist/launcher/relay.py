@@ -48,7 +48,7 @@ class HostLink:
             rank, message, layout = self.connection.recv()
             if layout not in (None, _REPEATED):
                 self._received = self._read_tensor(*layout)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.closed = True
             lost = Exit("lost the host process, perhaps for lack of memory, or the connection to its node")
             yield from ((rank, lost, None) for rank in self.ranks)

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from torch import Tensor
 
-T = TypeVar("T", bool, int)
 #: The signature of :func:`decide` for a bool. A substitute may return ``planned`` to avoid a device synchronization.
 Decide: TypeAlias = Callable[[Tensor, bool], bool]
 
 
-def decide(x: Tensor, planned: T) -> T:
+def decide[T: (bool, int)](x: Tensor, planned: T) -> T:
     """Convert a one-element tensor to the type of ``planned`` (bool or int), for use in a branch or a shape.
 
     Meta tensors have no values, so for them this returns ``planned``: the outcome that a dry run (``simdist plan``)

@@ -127,7 +127,7 @@ def _parse_json_line(line: str, path: Path, number: int) -> Any:
         row = json.loads(line)
         if isinstance(row, dict) and line.count('":') == len(row) and line.count("[") < MAX_NESTING_DEPTH:
             return row
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return parse_json(line, f"{path}, line {number}")
 
@@ -209,7 +209,7 @@ def _parse_large_csv(text: str, path: Path, axes: Sequence[str]) -> LossTable | 
                 column_types=dict.fromkeys(keys, pyarrow.string()), null_values=[""], strings_can_be_null=True
             ),
         )
-    except (InputError, pyarrow.ArrowException):
+    except InputError, pyarrow.ArrowException:
         return None  # The general reader accepts more, and reports the line of an error.
     if sample.decimal_comma or table.num_rows != text.count("\n", 0, -1):
         return None

@@ -125,7 +125,7 @@ class LossTable:
             try:
                 if (value := self._parse_cell(cell, counts)) is not None:
                     values[row] = value
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 raise InputError(f"{self.locate_row(row)}: {name}: got {cell!r:.80}; expected a number") from None
         return np.fromiter(values, np.int64), np.fromiter(values.values(), np.float64)
 

@@ -22,13 +22,11 @@ from multiprocessing.process import BaseProcess
 from multiprocessing.util import Finalize
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from simdist.machine.parent_death import die_with_parent
 from simdist.machine.progress_bars import show_progress_bars, track
 
-S = TypeVar("S")
-T = TypeVar("T")
 Reads = Collection[Path] | None
 #: Starts a function that reads some folders on a cluster, and returns a function that waits for its result.
 RemoteStart = Callable[[Callable[[], Any], Collection[Path]], Callable[[], Any]]
@@ -53,7 +51,7 @@ def has_cluster() -> bool:
     return _start_remote.get() is not None
 
 
-def start_call(function: Callable[[], T], reads: Reads, *, forks: bool = True) -> Callable[[], T]:
+def start_call[T](function: Callable[[], T], reads: Reads, *, forks: bool = True) -> Callable[[], T]:
     """Start ``function``, and return a function that waits for its result.
 
     Args:
@@ -65,7 +63,7 @@ def start_call(function: Callable[[], T], reads: Reads, *, forks: bool = True) -
     return ForkedCall(function, _BACKGROUND) if forks else function
 
 
-def map_calls(
+def map_calls[S, T](
     function: Callable[[S], T], items: Sequence[S], description: str, reads: Callable[[S], Reads] = lambda item: ()
 ) -> Iterator[T]:
     """Return ``function`` of each item, under a progress bar with the title ``description``."""
@@ -75,7 +73,7 @@ def map_calls(
     return (wait() for wait in track(waits, description))
 
 
-class ForkedCall(Generic[T]):
+class ForkedCall[T]:
     """A function that starts at once in a child process. Calling this object waits for its result.
 
     The child is killed when this object is closed or garbage collected, and when this process ends.
@@ -135,7 +133,7 @@ def _stop_child(child: BaseProcess, reader: Connection) -> None:
     reader.close()
 
 
-def _map_on_two_cores(function: Callable[[S], T], items: Sequence[S], description: str) -> list[T]:
+def _map_on_two_cores[S, T](function: Callable[[S], T], items: Sequence[S], description: str) -> list[T]:
     """Return ``function`` of each item. This process starts at the first, and a fork at the last."""
     if len(items) < 2:
         return [*map(function, track(items, description))]

@@ -6,9 +6,6 @@ import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _is_visible = ContextVar("is_visible", default=False)
 
@@ -23,7 +20,7 @@ def show_progress_bars(visible: bool = True) -> Iterator[None]:
         _is_visible.reset(token)
 
 
-def track(items: Collection[T], description: str) -> Iterator[T]:
+def track[T](items: Collection[T], description: str) -> Iterator[T]:
     """Yield ``items`` under a temporary bar. Loops within this one draw none."""
     if not _is_visible.get():
         yield from items

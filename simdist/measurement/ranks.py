@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -43,7 +43,6 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import attach_commits, get_commits
 
-T = TypeVar("T")
 #: Returns the scenario of each method by label. Each process calls it, because scenarios may name a file's own classes.
 MethodLoader = Callable[[], Mapping[str, Scenario]]
 
@@ -217,11 +216,7 @@ def profile_alone(scenario: Scenario, window: Window) -> dict[str, Any]:
 def _build_mesh(scenario: Scenario) -> DeviceMesh:
     shape = (scenario.mesh.replicas, scenario.mesh.shards)
     axes = ("replicas", "shards")
-    options: dict[str, Any] = {}
-    if dist.get_backend() == "gloo" and torch.__version__.startswith("2.10."):
-        # That version would give NCCL to an axis that spans the job, although its ranks share a GPU.
-        options["backend_override"] = dict.fromkeys(axes, "gloo")
-    return init_device_mesh(select_device(scenario).type, shape, mesh_dim_names=axes, **options)
+    return init_device_mesh(select_device(scenario).type, shape, mesh_dim_names=axes)
 
 
 def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[str, Any]:
@@ -321,7 +316,7 @@ def _count_written_bytes() -> Floats:
     return np.array([int(counters["wchar"]) - headers, headers])
 
 
-def _gather(value: T) -> list[T]:
+def _gather[T](value: T) -> list[T]:
     values = [value] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

@@ -81,7 +81,7 @@ class LinkCut:
         between_hosts = self._class[source] * self._network.workers + self._class[target]
         kind = np.where(self._host[source] == self._host[target], -1 - self._host[source], between_hosts)
         _, first, inverse = np.unique(kind, return_index=True, return_inverse=True)
-        samples = map(self.crosses, source[first].tolist(), target[first].tolist())
+        samples = map(self.crosses, source[first].tolist(), target[first].tolist(), strict=True)
         mask[undecided] = np.fromiter(samples, dtype=bool)[inverse]
         return mask
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 import numpy as np
 
 from simdist.network.network import Index, Network
 
-T = TypeVar("T")
-
 _MAX_RESULTS = 1024
 
 
-class CapacityCache(Generic[T]):
+class CapacityCache[T]:
     """The latest results of one function on ``network``, and on networks that differ from it only in link rates.
 
     ``owner`` identifies the function. Nothing is kept if it is None, or if the link rates vary over time. With

@@ -132,7 +132,7 @@ def read_coordinates(node: Mapping[str, Any], where: str) -> Coordinates | None:
         return None
     try:
         position = Coordinates(float(node["Latitude"]), float(node["Longitude"]))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         position = Coordinates(math.nan, math.nan)
     if not (-90 <= position.latitude <= 90 and -360 <= position.longitude <= 360):
         raise InputError(

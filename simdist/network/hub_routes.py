@@ -56,7 +56,7 @@ class HubRoutes:
         if target not in self._from_hubs:
             self._from_hubs[target] = _unzip([tree.get(target, _NO_PATH) for tree in self._trees])
         (head_costs, heads), (tail_costs, tails) = self._to_hubs[source], self._from_hubs[target]
-        costs = list(map(add, head_costs, tail_costs))
+        costs = list(map(add, head_costs, tail_costs, strict=True))
         least = min(costs)
         return min([heads[hub] + tails[hub][1:] for hub, cost in enumerate(costs) if cost == least])
 

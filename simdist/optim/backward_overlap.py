@@ -261,7 +261,8 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
         timeout = None if options is None else options._timeout
         backend = dist.get_backend(group)
         _COPIES[group] += [
-            dist.new_group(ranks, timeout, backend, use_local_synchronization=True) for _ in range(number)
+            cast(dist.ProcessGroup, dist.new_group(ranks, timeout, backend, use_local_synchronization=True))
+            for _ in range(number)
         ]
     return [
         AxisGroups({axis: _COPIES[group][index % counts[axis]] for axis, group in groups.items()}, groups.sent)

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from functools import partial
 from math import prod
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -35,8 +35,6 @@ from simdist.program.requests import (
 )
 from simdist.program.transfer_labels import Owners
 
-T = TypeVar("T")
-
 
 class AxisGroups(dict[str, dist.ProcessGroup]):
     """A dict from the name of a mesh axis, such as ``replicas`` or ``shards``, to its process group.
@@ -49,7 +47,7 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
         self.sent = [] if sent is None else sent
 
 
-class ProgramRun(Generic[T]):
+class ProgramRun[T]:
     """Runs the coroutine ``program``, executing the collectives that it awaits on the process groups in ``groups``.
 
     Low-rank factors, as in Dion, are sent and summed in ``factor_dtype``, or in their own dtype if it is None.
@@ -111,12 +109,12 @@ class ProgramRun(Generic[T]):
             self._wait = lambda: results
 
 
-def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
+def run_program[T](program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
     """Run the coroutine ``program``, executing the collectives that it awaits on ``groups``, and return its result."""
     return ProgramRun(program, groups, factor_dtype).finish()
 
 
-async def skip_compute(program: Coroutine[Any, Any, T]) -> T:
+async def skip_compute[T](program: Coroutine[Any, Any, T]) -> T:
     """Run ``program`` without yielding at compute requests, so that it frees its temporaries before others run."""
 
     async def answer() -> None:
@@ -170,7 +168,7 @@ class _Message(NamedTuple):
     @property
     def fusion_key(self) -> Hashable:
         """A key that is equal for collectives that can be merged into a single call."""
-        kind = AllGather if self.is_gathered else type(self.request)
+        kind: Any = AllGather if self.is_gathered else type(self.request)
         root = self.request.root if isinstance(self.request, Broadcast) else None
         return kind, self.request.axis.name, root, self.owners, self.sent.device, self.fused_dtype
 

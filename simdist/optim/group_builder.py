@@ -104,7 +104,7 @@ class GroupBuilder:
             if not isinstance(given := group["params"], list):
                 group["params"] = [given] if isinstance(given, Tensor) else list(given)
         params = [param for group in groups for param in group["params"]]
-        if len(params) != len(self.names) or not all(map(is_, params, self.names)):
+        if len(params) != len(self.names) or not all(map(is_, params, self.names, strict=True)):
             self._replace_names(rename_parameters(groups, self.names))
         names = iter(self.names.values())
         for index, group in enumerate(groups):

@@ -98,7 +98,7 @@ def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
         for key in ("lr", "weight_decay"):
             try:
                 float(group[key])
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise InputError(f"{key}: got {group[key]!r} in param_groups[{index}]; expected a number") from None
 
 

@@ -84,7 +84,7 @@ class StateViews:
             entry = state.get(param)
             if not isinstance(entry, dict) or entry.keys() != published.keys():
                 return True
-            if not all(map(are_identical, entry.values(), published.values())):
+            if not all(map(are_identical, entry.values(), published.values(), strict=False)):
                 return True
         return not all(torch.equal(*pair) for pair in self._scalars)
 

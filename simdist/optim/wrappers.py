@@ -6,7 +6,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Collection, Mapping
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -14,14 +14,12 @@ from torch.amp.grad_scaler import GradScaler
 from simdist.errors import InputError
 from simdist.optimizers import Rule
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
 FLATTENED_HINT = (
     "FullyShardedDataParallel (FSDP1) and DeepSpeed flatten parameters; use torch.distributed.fsdp.fully_shard or DDP"
 )
 
 
-def run_unwrapped(method: _Method) -> _Method:
+def run_unwrapped[Method: Callable[..., Any]](method: Method) -> Method:
     """Make an optimizer's ``method`` act on the optimizer itself when it is called on Lightning's or Fabric's wrapper.
 
     Those wrappers inherit from the optimizer's class, so they would keep the attributes that the method assigns.
@@ -31,7 +29,7 @@ def run_unwrapped(method: _Method) -> _Method:
     def call(self: Any) -> Any:
         return method(getattr(self, "_optimizer", self))
 
-    return cast(_Method, call)
+    return cast(Method, call)
 
 
 def is_called_from(module: str) -> bool:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Hashable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker
 from simdist.program.repeated_calls import repeat_call
 from simdist.program.repeats import summarize_state
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-T = TypeVar("T")
 
-
-def share_between_blocks(worker: Worker, function: Function) -> Function:
+def share_between_blocks[Function: Callable[..., Any]](worker: Worker, function: Function) -> Function:
     """Memoize ``function`` so that identical layers share one call in a dry run on meta tensors; otherwise a no-op.
 
     The call is ``function(pieces, tensors, *args, **kwargs)``. ``pieces`` has the shape and sharding of a layer's
@@ -40,7 +37,7 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
     return cast("Function", call)
 
 
-async def share_requests(
+async def share_requests[T](
     worker: Worker, pieces: Sequence[Piece], key: Hashable, inputs: Any, run: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
     """Return ``await run()``, where ``run`` processes one layer. Dry runs on meta tensors cache and replay the call.

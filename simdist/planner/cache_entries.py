@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import simdist
 from simdist.machine.user_cache import get_cache_folder, store_in_cache
@@ -25,8 +25,6 @@ from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import RecordedSteps
 from simdist.storage.operation_log import StepCycle, parse_event_log, parse_wave, serialize_event_log, serialize_wave
-
-T = TypeVar("T")
 
 #: Beyond this size, the least recently used entries are deleted.
 MAX_BYTES = 32 << 20
@@ -62,7 +60,7 @@ def _hash_code() -> str:
     return digest.hexdigest()
 
 
-def read_entry(key: str, parse: Callable[[dict[str, Any]], T]) -> T | None:
+def read_entry[T](key: str, parse: Callable[[dict[str, Any]], T]) -> T | None:
     """Return the parsed data of an entry, or None if it is missing or damaged."""
     path = _locate(key)
     with suppress(OSError, EOFError, zlib.error, ValueError, LookupError, TypeError, AttributeError):

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 _REQUIRED: Any = object()
 
 
-class Deferred(Generic[T]):
+class Deferred[T]:
     """The function that computes the value of a :class:`LazyField`."""
 
     def __init__(self, compute: Callable[[], T]) -> None:
@@ -24,7 +23,7 @@ class Deferred(Generic[T]):
         return self._value
 
 
-class LazyField(Generic[T]):
+class LazyField[T]:
     """A field that is initialized with its value, or with a :class:`Deferred` one."""
 
     def __init__(self, default: T = _REQUIRED) -> None:
@@ -45,7 +44,7 @@ class LazyField(Generic[T]):
         vars(instance)[self._name] = value
 
 
-def replace_lazily(instance: T, **changes: Any) -> T:
+def replace_lazily[T](instance: T, **changes: Any) -> T:
     """Like :func:`dataclasses.replace`, without computing deferred fields. Cached properties must not be affected."""
     changed = copy(instance)
     vars(changed).update(changes)

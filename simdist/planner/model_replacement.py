@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
@@ -14,8 +14,6 @@ from simdist.runs.sweep.global_batch import BATCH_KEY, hold_global_batch
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
 from simdist.workloads import Workload, workloads
-
-T = TypeVar("T")
 
 
 def build_plan_points(
@@ -80,7 +78,7 @@ def _describes_model(key: str) -> bool:
     return key.partition(".")[0] in ("workload", "losses")
 
 
-def _drop_model_keys(settings: Mapping[str, T]) -> dict[str, T]:
+def _drop_model_keys[T](settings: Mapping[str, T]) -> dict[str, T]:
     return {key: value for key, value in settings.items() if not _describes_model(key)}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -26,8 +26,6 @@ from simdist.scenario.overrides import has_default_steps
 from simdist.scenario.stacking import iter_settings
 from simdist.settings import is_built_in
 from simdist.workloads.decoder import Decoder
-
-T = TypeVar("T")
 
 #: Sections that only a replay reads.
 _TIMING_SECTIONS = {"network", "overlap"}
@@ -52,7 +50,7 @@ def load_or_record(scenario: Scenario, record: Callable[[], StepEstimates]) -> S
     return recorded
 
 
-def load_or_compute(kind: type[T], scenario: Scenario, question: object, compute: Callable[[], T]) -> T:
+def load_or_compute[T](kind: type[T], scenario: Scenario, question: object, compute: Callable[[], T]) -> T:
     """Return a result of type ``kind`` from the cache, or else from ``compute``.
 
     Args:

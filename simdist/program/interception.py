@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
@@ -13,10 +13,8 @@ from simdist.program.requests import Offer, Request
 from simdist.program.suspend import issue_offer, issue_request, issue_wave
 from simdist.program.transfer_labels import cached_label
 
-T = TypeVar("T")
 
-
-async def intercept(
+async def intercept[T](
     coroutine: Coroutine[Any, Any, T],
     replace_request: Callable[[Request], Coroutine[Any, Any, Any] | None],
     replace_offer: Callable[[Offer], Offer],

@@ -89,7 +89,7 @@ def map_written_bytes(write: Callable[[IO[bytes]], object]) -> Tensor | None:
         # The file never has a name, so a process that is killed while it writes leaves nothing behind.
         with tempfile.TemporaryFile() as file:
             return _write_and_map(write, file, f"/dev/fd/{file.fileno()}")
-    except (OSError, RuntimeError):  # torch reports the errors of files as RuntimeError
+    except OSError, RuntimeError:  # torch reports the errors of files as RuntimeError
         return None
 
 

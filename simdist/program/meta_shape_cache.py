@@ -132,7 +132,7 @@ class MetaShapeMode(EagerDispatchMode):
 
 def _describe(value: Any, tensors: list[Tensor], below_autograd: bool) -> Hashable:
     """Return a key for everything about ``value`` that a meta kernel can use, and append its tensors to ``tensors``."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind in _PLAIN_TYPES:
         return kind, value  # 1, 1.0 and True are equal, but promote differently
     if kind in _SEQUENCE_TYPES:

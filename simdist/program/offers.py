@@ -11,7 +11,7 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from simdist.program.requests import Compute, Offer
 from simdist.program.suspend import issue_offer, issue_wave
@@ -19,8 +19,6 @@ from simdist.program.suspend import issue_offer, issue_wave
 if TYPE_CHECKING:
     from simdist.program.objective import Objective, Params
     from simdist.program.worker import Gradients, Worker
-
-AsyncFn = TypeVar("AsyncFn", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,7 +90,7 @@ async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
     return state, dict(report)
 
 
-def uniform(function: AsyncFn) -> AsyncFn:
+def uniform[AsyncFn: Callable[..., Coroutine[Any, Any, Any]]](function: AsyncFn) -> AsyncFn:
     """Decorate an async function so that a dry run (on meta tensors) executes it once instead of once per worker.
 
     The function must have a parameter ``worker`` and no side effects. It must communicate and compute identically for

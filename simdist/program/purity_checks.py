@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -17,14 +17,12 @@ from simdist.errors import ProgramError
 from simdist.program.state_serialization import iter_tensors
 from simdist.settings import declares
 
-T = TypeVar("T")
-
 #: :func:`check_purity` recognizes a dry run by a meta tensor.
 _PLAN_MARKER = torch.empty(0, device="meta")
 _is_concurrent = ContextVar("is_concurrent", default=False)
 
 
-def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
+def isolate_inputs[T](method: object, inputs: T) -> tuple[T, Any]:
     """Protect the tensors ``inputs`` from in-place changes by ``method``, an optimizer or gradient compressor.
 
     Other workers and checkpoints still read the originals, so the method gets clones. Cloning is skipped for meta

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from simdist.compute_types import Scope
 from simdist.program.requests import Offer, Wave
 from simdist.program.state_serialization import copy_containers
 from simdist.program.suspend import issue_wave
 from simdist.program.transfer_labels import Label
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -25,7 +23,7 @@ class _Call:
     results: list[Any] = field(default_factory=list)
 
 
-async def repeat_call(
+async def repeat_call[T](
     results: dict[Hashable, Any],
     key: Hashable,
     names: list[str],
@@ -57,7 +55,7 @@ async def repeat_call(
     return await _resume(run(), answers, [])
 
 
-async def _resume(coroutine: Coroutine[Any, Any, T], answered: list[tuple[Any, ...]], waves: list[Wave]) -> T:
+async def _resume[T](coroutine: Coroutine[Any, Any, T], answered: list[tuple[Any, ...]], waves: list[Wave]) -> T:
     """Run ``coroutine``, whose first waves have been ``answered``, and append all to ``waves``. Offers are declined."""
     answers = None
     with closing(coroutine):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,9 +13,6 @@ from simdist.program.requests import Offer
 from simdist.program.state_serialization import DynamicState
 from simdist.program.suspend import issue_offer
 from simdist.program.worker import Worker
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 #: Non-meta tensors with at most this many elements, such as step counters, are compared by value. A state with a larger
 #: one cannot be summarized, so its results are never reused.
@@ -39,7 +36,7 @@ def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
                 raise NotComparableError
             values.append(repr(value.tolist()))
         return value.shape, value.dtype, value.is_meta
-    kind = type(value)
+    kind: Any = type(value)
     if kind in _PLAIN_TYPES:
         return kind, value
     if isinstance(value, (list, tuple)):
@@ -129,7 +126,7 @@ class RepeatedLoop:
         return True
 
 
-async def repeat_each(
+async def repeat_each[T, R](
     worker: Worker,
     items: Sequence[T],
     run: Callable[[T], Awaitable[R]],

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from copy import copy
-from typing import Any, NamedTuple, TypeAlias, TypeVar, Union, cast
+from typing import Any, NamedTuple, TypeAlias, Union, cast
 
 import torch
 from torch import Tensor
@@ -20,7 +20,6 @@ from simdist.program.nonblocking import Handle
 #: Types that round-trip through ``torch.save`` and ``torch.load(..., weights_only=True)``.
 PlainData: TypeAlias = Union[Tensor, bool, int, float, str, "list[PlainData]", "dict[str, PlainData]", None]
 
-T = TypeVar("T")
 
 CPU = torch.device("cpu")
 
@@ -48,7 +47,7 @@ def to_plain(state: Any) -> PlainData:
     return _to_plain(state, "state")
 
 
-def from_plain(like: T, plain: PlainData) -> T:
+def from_plain[T](like: T, plain: PlainData) -> T:
     """Rebuild nested training state from a checkpoint's dicts and lists (``plain``), with the types of ``like``.
 
     ``like`` is any state for the same optimizer and parameters, such as a freshly initialized one. Each tensor is moved

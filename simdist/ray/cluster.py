@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from simdist.errors import InputError
 from simdist.machine.limits import count_cores
@@ -26,8 +26,6 @@ from simdist.ray.embedded import (
 from simdist.ray.internals import find_private
 from simdist.ray.runtime_env import build_runtime_env, upload_full_package
 from simdist.ray.waiting import Wait, announce_blocking, collect_reports, wait_for_start
-
-T = TypeVar("T")
 
 #: Holds the patch that collects Ray's reports while simdist is connected.
 _collected_reports = ExitStack()
@@ -72,7 +70,7 @@ def submit_to_each_node(function: Callable[[], Any]) -> dict[Any, str]:
     return addresses
 
 
-def ask_each_node(function: Callable[[], T]) -> list[T]:
+def ask_each_node[T](function: Callable[[], T]) -> list[T]:
     """Return the results of :func:`submit_to_each_node`, skipping nodes that fail or do not respond in time."""
     import ray
 

@@ -131,7 +131,7 @@ def _fork_for_client(connection: socket.socket) -> list[str] | None:
             request = json.loads(line.readline())
         if os.fork():
             return None
-    except (OSError, ValueError):  # without a reply, the client starts the worker itself
+    except OSError, ValueError:  # without a reply, the client starts the worker itself
         return None
     else:
         try:

@@ -12,7 +12,7 @@ def find_private(name: str) -> Any:
     """Return the object at ``module:attribute``, or None if the installed Ray lacks it."""
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

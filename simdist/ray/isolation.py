@@ -62,5 +62,5 @@ def _has_auth_token() -> bool:
         return True
     try:
         return (Path.home() / ".ray" / "auth_token").stat().st_size > 0
-    except (OSError, RuntimeError):  # no such file, or no home directory
+    except OSError, RuntimeError:  # no such file, or no home directory
         return False

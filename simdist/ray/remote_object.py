@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from io import StringIO
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from simdist.errors import WorkersLost
 from simdist.machine.tempdirs import locked_tempdir
@@ -17,7 +17,6 @@ from simdist.ray.file_transfer import FileChunk, iter_folder_chunks, write_chunk
 from simdist.ray.placement import UnreservedPlacement
 from simdist.ray.signal_shield import set_worker_handlers
 
-S = TypeVar("S")
 T = TypeVar("T")
 
 
@@ -58,7 +57,7 @@ class _HoldingActor(Actor):
         return next(self._outputs, None)
 
 
-class RemoteObject(Generic[S]):
+class RemoteObject[S]:
     """An object in an actor that reserves no CPU, since it idles while the run's other actors work.
 
     The actor starts with the first call, which also connects to the cluster.

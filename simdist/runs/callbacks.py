@@ -63,7 +63,7 @@ class RunCallbacks:
             if stop not in (None, True, False):
                 raise TypeError
             metrics = {str(name): float(value) for name, value in columns.items()}
-        except (AttributeError, TypeError, ValueError):
+        except AttributeError, TypeError, ValueError:
             raise RunError(
                 f"on_step: got {result!r} after step {row['step']}; expected True to stop the run, a dict of metrics "
                 f"such as {{'norm': 0.5}}, a pair of both, or None"

@@ -72,7 +72,7 @@ def _read_source(file: Path) -> str:
     """Return a file's contents, cached so that later edits do not diverge from the code this process imported."""
     try:
         return file.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
 
 

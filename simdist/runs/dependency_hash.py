@@ -380,8 +380,7 @@ def _is_stored_item(x: Any, access: dis.Instruction) -> bool:
 
 
 def _is_subscript(instruction: dis.Instruction) -> bool:
-    # Python 3.14 has made it one of the binary operators.
-    return instruction.opname == "BINARY_SUBSCR" or (instruction.opname, instruction.argrepr) == ("BINARY_OP", "[]")
+    return (instruction.opname, instruction.argrepr) == ("BINARY_OP", "[]")
 
 
 def _sha256(description: Any) -> str:

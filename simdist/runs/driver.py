@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from simdist.errors import InputError, SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
@@ -21,8 +21,6 @@ from simdist.runs.session import Session
 from simdist.scenario.stacking import explain_unstacked
 from simdist.storage.model_files import MODEL_FOLDER
 from simdist.storage.operation_log import write_program
-
-T = TypeVar("T")
 
 #: Default for ``engine.retries``.
 DEFAULT_RETRIES = 3
@@ -145,7 +143,7 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
         raise
 
 
-def retry_on_worker_loss(session: Session, attempt: Callable[[], T]) -> T:
+def retry_on_worker_loss[T](session: Session, attempt: Callable[[], T]) -> T:
     """Return ``attempt()``, calling it again when worker processes die, such as with a lost Ray node.
 
     The setting ``engine.retries`` limits the retries per checkpoint, so a run that makes progress can finish.

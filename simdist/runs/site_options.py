@@ -15,7 +15,7 @@ from simdist.network.builtin_topologies.wan import Wan
 from simdist.network.topology import Topology
 from simdist.runs.site_specs import Cluster, SiteSpec, parse_cluster, parse_link
 from simdist.runs.sweep.grid import expand_grid
-from simdist.scenario.overrides import S, override
+from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.settings import Settings
 
@@ -68,7 +68,7 @@ class SiteOptions:
     def __bool__(self) -> bool:
         return self != SiteOptions()
 
-    def place(self, settings: S, fixed: Mapping[str, Any]) -> S:
+    def place[S: Scenario | Conditions](self, settings: S, fixed: Mapping[str, Any]) -> S:
         """Return the settings with the overrides ``fixed``, on these sites."""
         if not self:
             return override(settings, fixed)

@@ -92,7 +92,7 @@ def review_transfers(scenario: Scenario, job: Job, keys: Collection[str], planne
                     if meta and not planned:
                         probed = build_job(plain, plain.workload.build(plain.seed, plain.torch_dtype, META), True)
                     used, labels = _probe(scenario, job, build_program(plain, probed), steps, meta, keys)
-            except (Exception, SystemExit):  # User code may raise anything. The run itself reports real faults.
+            except Exception, SystemExit:  # User code may raise anything. The run itself reports real faults.
                 continue
             extent = "" if steps[-1] == job.steps else f" in the first {steps[-1]} steps"
             traffic = _describe_traffic(scenario, job, labels)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -28,7 +28,6 @@ from simdist.runs.dependency_hash import STATE, VALUE, find_packages, hash_depen
 from simdist.settings.registry import MAIN, find_loaded_files, find_main_file
 from simdist.workloads.user_objects.module_isolation import return_objects
 
-T = TypeVar("T")
 #: The hashes of one definition's dependencies, by name.
 Hashes = dict[str, str]
 
@@ -81,7 +80,7 @@ def pin_user_code(scenario: Mapping[str, Any]) -> dict[Reference, Hashes]:
     return {reference: pinned[reference] for reference in references if reference in pinned}
 
 
-def pin_value(key: Hashable, find: Callable[[], T]) -> T:
+def pin_value[T](key: Hashable, find: Callable[[], T]) -> T:
     """Return ``find()``, or what it has returned for ``key`` since the outermost :func:`watch_user_code` began."""
     values = {} if _pinned.values is None else _pinned.values
     if key not in values:

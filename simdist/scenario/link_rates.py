@@ -11,16 +11,19 @@ import typing
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
 from simdist.errors import InputError, join_first
 from simdist.network import Topology
 from simdist.network.route_latency import count_latencies
-from simdist.scenario.overrides import S
+from simdist.scenario.timing_config import Conditions
 from simdist.settings import AbsolutePath
 from simdist.settings.units import Rate, Seconds, format_rate, format_time
+
+if TYPE_CHECKING:
+    from simdist.scenario.scenario import Scenario
 
 #: Annotation metadata that identifies rate and file fields, and times.
 _RATE_MARKERS = tuple(typing.get_args(alias)[1] for alias in (Rate, AbsolutePath))
@@ -166,7 +169,7 @@ def _changes_links(network: Topology, workers: int, key: str, values: Iterable[f
     return any(read_links(network.model_copy(update={key: value})) != current for value in values)
 
 
-def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
+def check_bandwidth_used[S: Scenario | Conditions](scenarios: Sequence[S], own: float) -> None:
     """Reject a sweep over ``network.bandwidth`` that changes no link of the network.
 
     Args:
@@ -203,7 +206,7 @@ def describe_uncrossed_bandwidth(slow_link_bytes: Iterable[float | None]) -> lis
     ]
 
 
-def check_latency_used(scenarios: Sequence[S], own: float) -> None:
+def check_latency_used[S: Scenario | Conditions](scenarios: Sequence[S], own: float) -> None:
     """Reject a sweep over ``network.latency`` that changes no link. ``own`` is the original value in seconds.
 
     Raises:
@@ -218,7 +221,7 @@ def check_latency_used(scenarios: Sequence[S], own: float) -> None:
             )
 
 
-def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]]) -> list[str]:
+def explain_bandwidth_plateaus[S: Scenario | Conditions](priced: Sequence[tuple[S, float]]) -> list[str]:
     """Return notes on where a higher bandwidth did not reduce the simulated time.
 
     Args:
@@ -250,7 +253,7 @@ def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]]) -> list[str]:
     return lines
 
 
-def _explain_slowdown(scenario: S) -> str:
+def _explain_slowdown[S: Scenario | Conditions](scenario: S) -> str:
     if scenario.network.collectives.partition("(")[0] == "nccl":
         return (
             "NCCL picks algorithms without regard to latency, which network.collectives=nccl(algorithm=tree) prevents"
@@ -264,7 +267,7 @@ def _format_settings(rates: Mapping[str, Any]) -> str:
     return " and ".join(texts) or "the topology itself"
 
 
-def _key_without_bandwidth(scenario: S) -> str:
+def _key_without_bandwidth[S: Scenario | Conditions](scenario: S) -> str:
     network = scenario.network.model_copy(update={"bandwidth": 1.0})
     # Use a string as the key, because settings can contain unhashable lists.
     return repr(scenario.model_copy(update={"network": network}))

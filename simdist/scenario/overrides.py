@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from copy import copy
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import BaseModel
 
@@ -40,8 +40,6 @@ from simdist.timing.overlap import Dataflow, NoOverlap
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
-
-S = TypeVar("S", bound="Scenario | Conditions")
 
 
 def parse_set(texts: Iterable[str]) -> dict[str, Any]:
@@ -100,7 +98,7 @@ INTRA_SERVER_KEYS = {
 DEVICE_BACKEND = "backend"
 
 
-def override(scenario: S, changes: Mapping[str, Any]) -> S:
+def override[S: Scenario | Conditions](scenario: S, changes: Mapping[str, Any]) -> S:
     """Return a copy of a scenario with overrides such as ``{"optimizer.lr": 0.01}`` applied.
 
     Selecting another component, as with ``optimizer.name``, resets its section to that component's defaults.
@@ -177,7 +175,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
     return keep_attached_config(scenario, changed)
 
 
-def _follow_device(old: S, new: S, changes: Mapping[str, Any]) -> S:
+def _follow_device[S: Scenario | Conditions](old: S, new: S, changes: Mapping[str, Any]) -> S:
     """Give servers that had the links of the former device those of the new one, unless ``changes`` sets them."""
     before, after = get_server_rate(old.compute), get_server_rate(new.compute)
     if before == after or "network" in changes or getattr(old.network, "server_bandwidth", None) != before:
@@ -198,7 +196,7 @@ def has_default_steps(scenario: Scenario | Conditions) -> bool:
     return getattr(scenario, "_has_default_steps", False)
 
 
-def mark_default_steps(scenario: S) -> S:
+def mark_default_steps[S: Scenario | Conditions](scenario: S) -> S:
     """Return a copy whose plans choose their own steps, until ``steps`` is overridden."""
     marked = copy(scenario)
     cast("Scenario", marked)._has_default_steps = True

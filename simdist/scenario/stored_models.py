@@ -12,7 +12,7 @@ import json
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
 from simdist.storage.migration.transformers_configs import rebuild_former_config
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
     from simdist.workloads.transformers import Transformers
-
-S = TypeVar("S", bound="BaseModel")
 
 
 def describe_model(scenario: BaseModel) -> dict[str, Any]:
@@ -33,7 +31,7 @@ def describe_model(scenario: BaseModel) -> dict[str, Any]:
     return {"model": {"settings": workload.model_settings, "config": workload.snapshot_config(), **commits}}
 
 
-def restore_model(scenario: S, run: Path) -> S:
+def restore_model[S: "BaseModel"](scenario: S, run: Path) -> S:
     """Return ``scenario`` with the configuration that ``run`` trained, unless it asks for another model.
 
     Raises:
@@ -60,7 +58,7 @@ def get_attached_config(scenario: BaseModel) -> Mapping[str, Any] | None:
     return None if (workload := _get_workload(scenario)) is None else workload.stored_config
 
 
-def attach_config(scenario: S, config: Mapping[str, Any] | None) -> S:
+def attach_config[S: "BaseModel"](scenario: S, config: Mapping[str, Any] | None) -> S:
     """Return a scenario that builds its model from the stored ``config``, or ``scenario`` itself if that is None."""
     if config is None or (workload := _get_workload(scenario)) is None:
         return scenario
@@ -82,14 +80,14 @@ def get_commits(scenario: BaseModel) -> Mapping[str, str]:
     return {} if (workload := _get_workload(scenario)) is None else workload.commits
 
 
-def attach_commits(scenario: S, commits: Mapping[str, str]) -> S:
+def attach_commits[S: "BaseModel"](scenario: S, commits: Mapping[str, str]) -> S:
     """Return a scenario that loads the given commits, and keeps its own for other models."""
     if not commits or (workload := _get_workload(scenario)) is None:
         return scenario
     return scenario.model_copy(update={"workload": workload.with_commits({**workload.commits, **commits})})
 
 
-def keep_attached_config(original: BaseModel, changed: S) -> S:
+def keep_attached_config[S: "BaseModel"](original: BaseModel, changed: S) -> S:
     """Return ``changed`` with the stored configuration of ``original``, if both ask for the same model."""
     before, after = _get_workload(original), _get_workload(changed)
     if before is None or after is None or before.model_settings != after.model_settings:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
@@ -11,10 +11,8 @@ from simdist.settings import Settings
 from simdist.settings.validation_messages import describe_problems, iter_subclasses
 from simdist.settings.validation_messages import truncated_repr as truncated_repr
 
-M = TypeVar("M", bound=BaseModel)
 
-
-def validate_settings(model: type[M], data: Any, where: str = "") -> M:
+def validate_settings[M: BaseModel](model: type[M], data: Any, where: str = "") -> M:
     """Validate plain data against a settings class, prefixing any error message with the location ``where``.
 
     Raises:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from simdist.contrib import METHODS
 from simdist.errors import InputError, format_install_command, suggest
@@ -30,7 +30,6 @@ from simdist.files.import_trust import check_import_allowed
 from simdist.files.sibling_imports import USER_MODULE_PREFIX, enable_sibling_imports, guard_import, resolve_module_name
 from simdist.settings import resolve_absolute_path
 
-T = TypeVar("T")
 EntryT = TypeVar("EntryT")
 
 #: Optional packages whose classes are selected by import path, and the extra that installs each.
@@ -223,7 +222,7 @@ def to_absolute_import_path(name: str) -> str:
     return f"{resolve_absolute_path(f'{file}.py')}:{attribute}" if colon else name
 
 
-class Registry(Generic[T]):
+class Registry[T]:
     """A mapping from names to the classes or values of one ``kind`` of component, such as ``"optimizer"``.
 
     Names are listed in registration order, followed by those in :mod:`simdist.contrib`. ``usage`` says what an entry is

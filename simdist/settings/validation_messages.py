@@ -100,7 +100,7 @@ def truncated_repr(value: Any) -> str:
     """
     try:
         text = repr(value)
-    except (ValueError, RecursionError):  # Raised for huge integers and deeply nested lists.
+    except ValueError, RecursionError:  # Raised for huge integers and deeply nested lists.
         return f"a very long {type(value).__name__}"
     return text if len(text) <= _MAX_REPR else f"{text[:_TRUNCATED_REPR]}..."
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 from simdist.errors import InputError, suggest
 from simdist.storage.config_diff import canonical_json, flatten_config, is_within
@@ -21,8 +21,6 @@ from simdist.storage.launched_scripts import find_distinct_arguments, format_scr
 from simdist.storage.stored_latency import describe_stored_latency
 
 FlatSettings = Mapping[str, Any]
-Item = TypeVar("Item")
-Key = TypeVar("Key")
 
 #: keys that identify a run or control its execution and logging; ignored when grouping
 _EXECUTION_KEYS = re.compile(
@@ -82,7 +80,7 @@ class RunIdentity:
         return format_hyperparameters(self.setting)
 
 
-def group_by(items: Iterable[Item], identify: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def group_by[Item, Key](items: Iterable[Item], identify: Callable[[Item], Key]) -> dict[Key, list[Item]]:
     """Return the items by their key, in order of first occurrence."""
     groups: dict[Key, list[Item]] = {}
     for item in items:

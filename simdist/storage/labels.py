@@ -194,7 +194,7 @@ def _format_value(key: str, value: Any) -> str:
     if key == "network.bandwidth":
         try:
             return rate_label(parse_rate(value))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return str(value)
     if key.startswith("wire."):
         return format_codec(str(value))

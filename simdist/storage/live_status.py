@@ -129,7 +129,7 @@ def _read_status(folder: Path, path: Path) -> RunStatus:
             return _running_status(name, folder, rows, progress.stat().st_mtime)
         if summary.exists():
             return _final_status(name, Summary.model_validate(read_json(summary, Summary)))
-    except (InputError, FileNotFoundError):
+    except InputError, FileNotFoundError:
         if progress.exists() or summary.exists():
             raise  # otherwise the run started or ended between the check and the read
     return RunStatus(name, "begins", steps=_total_steps(folder))

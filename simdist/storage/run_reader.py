@@ -491,6 +491,6 @@ def get_bandwidth(conditions: Mapping[str, Any]) -> float | None:
     value = network.get("bandwidth") if network.get("bandwidths") is None else None
     try:
         rate = parse_rate(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return rate if 0 < rate < 1e30 else None

@@ -44,7 +44,7 @@ def recover_slow_link_bytes(
     try:
         with block_scenario_imports():
             return _recover(folder, scenario, steps, repetition or Repetition())
-    except (ValueError, LookupError, TypeError, ArithmeticError):  # the rest of the run can still be reported
+    except ValueError, LookupError, TypeError, ArithmeticError:  # the rest of the run can still be reported
         return None
 
 

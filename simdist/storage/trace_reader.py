@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
 
 from pydantic import Field, ValidationError
-from typing_extensions import TypedDict
 
 from simdist.storage.perfetto import LINK_LOAD_KEY
 from simdist.storage.schemas import Amount, Count, FileSchema, damaged_file_error, read_json

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 import numpy as np
 from pydantic import ConfigDict, TypeAdapter
@@ -27,8 +27,6 @@ from simdist.scenario.timing_config import Conditions
 from simdist.storage.repetition import Repetition
 from simdist.storage.run_reader import Run
 
-T = TypeVar("T")
-
 #: The files of a run that its simulations read, besides its settings.
 _RUN_FILES = ("program.json", "steps.parquet", "summary.json")
 
@@ -41,7 +39,7 @@ class CachedKind(NamedTuple):
     parse: Callable[[dict[str, Any]], Any]
 
 
-def load_or_compute(kind: CachedKind, runs: Iterable[Run], inputs: object, compute: Callable[[], T]) -> T:
+def load_or_compute[T](kind: CachedKind, runs: Iterable[Run], inputs: object, compute: Callable[[], T]) -> T:
     """Return the result of ``compute``, which may depend only on the runs and on the plain data ``inputs``.
 
     Nothing is cached for runs that name code or files from outside simdist, since those may change.
@@ -49,7 +47,7 @@ def load_or_compute(kind: CachedKind, runs: Iterable[Run], inputs: object, compu
     return load_or_start(kind, runs, inputs, lambda: compute)()
 
 
-def load_or_start(
+def load_or_start[T](
     kind: CachedKind, runs: Iterable[Run], inputs: object, start: Callable[[], Callable[[], T]]
 ) -> Callable[[], T]:
     """Like :func:`load_or_compute`, for a computation that ``start`` begins. Both return a function that waits."""
@@ -74,7 +72,7 @@ def _identify(run: Run) -> list[object] | None:
     try:
         settings = read_shown_config(run)
         hashes = [hashlib.sha256((run.recorded_path / name).read_bytes()).hexdigest() for name in _RUN_FILES]
-    except (InputError, OSError):  # the simulation reports it
+    except InputError, OSError:  # the simulation reports it
         return None
     if names_outside_inputs(settings, run.saved):
         return None
@@ -103,7 +101,8 @@ def _parse_link_map(data: dict[str, Any]) -> LinkMap:
         for label, (parts, targets, curve, paid) in data["map"]["methods"].items()
     }
     values: dict[str, Any] = {name: tuple(one) if isinstance(one, list) else one for name, one in data["map"].items()}
-    return LinkMap(**values | {"methods": methods})
+    values["methods"] = methods
+    return LinkMap(**values)
 
 
 def _serialize_one_site(plan: OneSitePlan) -> dict[str, Any]:

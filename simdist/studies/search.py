@@ -61,7 +61,7 @@ class SearchResult:
 
 
 #: Yields batches of (trial, seed) pairs to run, and receives their results in the same order.
-_SearchSteps = Generator[list[tuple[TuningTrial, int]], Sequence[RunLosses], None]
+_SearchSteps = Generator[list[tuple[TuningTrial, int]], Sequence[RunLosses]]
 
 
 class _Point(dict[str, Any]):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -34,7 +34,6 @@ from simdist.scenario.stacking import list_per_worker_methods
 from simdist.scenario.variable_length import find_variable_length_codecs
 from simdist.testing.optimizer_checks import couples_batches, measure_shard_effect, repeat_stack
 
-T = TypeVar("T")
 ByteFormula: TypeAlias = Callable[[Scenario, Mapping[str, tuple[int, ...]]], float]
 
 #: The distance between two trained models that counts as rounding, relative to their distance from the initial one.
@@ -373,7 +372,7 @@ def _check_overlap(case: Case) -> str | None:
     return None
 
 
-def _try_each(stacks: Sequence[Assignment], measure: Callable[[Assignment], T]) -> list[T]:
+def _try_each[T](stacks: Sequence[Assignment], measure: Callable[[Assignment], T]) -> list[T]:
     try:
         return [measure(a) for a in stacks]
     except Exception as error:  # Training is checked first, so the optimizer needs something that only it provides.

@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from statistics import fmean
-from typing import Generic, TypeAlias, TypeVar
+from typing import TypeAlias
 
 import numpy as np
 
@@ -160,10 +160,7 @@ class _PreparedStep:
         return detach_transfers(self.costs.graph)
 
 
-T = TypeVar("T")
-
-
-class _RecentSteps(Generic[T]):
+class _RecentSteps[T]:
     """Values of the latest steps by identity. Hashing a step is expensive, and a period repeats a few objects."""
 
     _SIZE = 8

@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,10 +21,8 @@ from simdist.workloads.flops import storage_of, tensors_in
 from simdist.workloads.fused_kernel_memory import FusedKernels
 from simdist.workloads.workload import Footprint
 
-T = TypeVar("T")
 
-
-def with_fused_kernels(function: Callable[..., T]) -> Callable[..., T]:
+def with_fused_kernels[T](function: Callable[..., T]) -> Callable[..., T]:
     """Wrap ``function`` so that it saves the same tensors for backward as fused GPU kernels do."""
 
     def run(*args: Any, **kwargs: Any) -> T:
@@ -35,7 +33,7 @@ def with_fused_kernels(function: Callable[..., T]) -> Callable[..., T]:
     return run
 
 
-def with_checkpointing(function: Callable[..., T], checkpointing: Checkpointing) -> Callable[..., T]:
+def with_checkpointing[T](function: Callable[..., T], checkpointing: Checkpointing) -> Callable[..., T]:
     """Wrap ``function`` in activation checkpointing of the given mode."""
     if checkpointing == "none":
         return function
@@ -139,7 +137,7 @@ def measure_footprint(
 
 def dummy_loss(y: Tensor) -> Tensor:
     """Return a dummy scalar loss whose backward pass produces a gradient for ``y``."""
-    loss: Tensor = _DummyLoss.apply(y)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    loss: Tensor = _DummyLoss.apply(y)
     return loss
 
 

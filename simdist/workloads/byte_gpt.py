@@ -7,13 +7,12 @@ The q, k and v projections are separate matrices, because spectral optimizers up
 from __future__ import annotations
 
 import math
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, Self
 
 import torch
 import torch.nn.functional as F
 from pydantic import AfterValidator, model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.compute_types import Checkpointing
 from simdist.program.objective import StackedLossFn

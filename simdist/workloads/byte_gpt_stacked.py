@@ -89,7 +89,7 @@ class _Projections(torch.autograd.Function):
 
 def _project(x: Tensor, *weights: Tensor) -> tuple[Tensor, ...]:
     """Multiply ``x`` [workers, tokens, inputs] by each of the ``weights`` [workers, outputs, inputs]."""
-    results: tuple[Tensor, ...] = _Projections.apply(x, *weights)  # type: ignore[no-untyped-call]  # not annotated
+    results: tuple[Tensor, ...] = _Projections.apply(x, *weights)
     return results
 
 
@@ -115,5 +115,5 @@ class _RMSNorm(torch.autograd.Function):
 
 def _rms_norm(x: Tensor, gain: Tensor) -> Tensor:
     """Normalize ``x`` [workers, tokens, width] and multiply it by ``gain`` [workers, width]."""
-    result: Tensor = _RMSNorm.apply(x, gain)  # type: ignore[no-untyped-call]  # not annotated
+    result: Tensor = _RMSNorm.apply(x, gain)
     return result

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, Self
 
 import torch
 import torch.nn.functional as F
 from pydantic import AfterValidator, model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.errors import InputError
 from simdist.program.placement import Placement

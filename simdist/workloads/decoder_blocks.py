@@ -108,7 +108,7 @@ def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 def _attend_heads(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Run fused causal attention, also under ``vmap``, on tensors of shape ``[batch, heads, context, head_dim]``."""
     if any(map(torch._C._functorch.is_batchedtensor, (q, k, v))):
-        attended: Tensor = _FoldedAttention.apply(q, k, v)  # type: ignore[no-untyped-call]  # untyped in torch
+        attended: Tensor = _FoldedAttention.apply(q, k, v)
         return attended
     return F.scaled_dot_product_attention(q, k, v, is_causal=True)
 

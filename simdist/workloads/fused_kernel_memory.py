@@ -73,7 +73,7 @@ def replace_globals(function: Callable[..., Any], **replacements: Any) -> Callab
 
 
 def _norm(input: Tensor, normalized_shape: Any, weight: Tensor | None = None, eps: float | None = None) -> Tensor:
-    out: Tensor = _Norm.apply(input, weight, len(normalized_shape))  # type: ignore[no-untyped-call]  # torch leaves it without types
+    out: Tensor = _Norm.apply(input, weight, len(normalized_shape))
     return out
 
 
@@ -97,7 +97,7 @@ def _attend(
     if len(leading) == 2 and query.shape[-1] == value.shape[-1]:
         flash_out: Tensor = torch.ops.aten._scaled_dot_product_flash_attention(query, key, value)[0]
         return flash_out
-    out: Tensor = _Attention.apply(query, key, value)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    out: Tensor = _Attention.apply(query, key, value)
     return out
 
 
@@ -105,7 +105,7 @@ def _cross_entropy(input: Tensor, target: Tensor, *args: Any, reduction: str = "
     """Emulate a fused cross entropy, which reads the logits as they were before any cast to float32."""
     source = getattr(input if input._base is None else input._base, _CAST_FROM, lambda: None)()
     shape = (input.shape[0], *input.shape[2:]) if reduction == "none" else ()
-    out: Tensor = _Loss.apply(input if source is None else source, shape)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    out: Tensor = _Loss.apply(input if source is None else source, shape)
     return out
 
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import BeforeValidator, model_validator
-from typing_extensions import Self
 
 from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 

@@ -10,12 +10,11 @@ from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from operator import itemgetter
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple, Self
 
 import torch
 from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 from torch import Tensor, nn
-from typing_extensions import Self
 
 from simdist.errors import InputError
 from simdist.program.meta_shape_cache import MetaShapeMode

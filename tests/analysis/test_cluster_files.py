@@ -58,7 +58,7 @@ def test_setup_can_be_repeated_and_puts_ray_on_the_login_path(name, gpu, tmp_pat
     from ray.autoscaler._private.util import prepare_config
 
     log = 'echo "${0##*/} $*" >> ~/calls'
-    programs = dict.fromkeys(["bin/curl", "bin/sh", "bin/python3.11", "simdist-venv/bin/python"], log)
+    programs = dict.fromkeys(["bin/curl", "bin/sh", "bin/python3.14", "simdist-venv/bin/python"], log)
     programs["simdist-venv/bin/ray"] = log
     programs[".local/bin/uv"] = '[[ "$*" == *--allow-existing* ]]'  # uv refuses an existing environment otherwise
     programs["bin/grep"] = f'exec {shutil.which("grep")} "$@"'
@@ -147,7 +147,7 @@ def test_all_nodes_have_the_ray_that_is_tested() -> None:
     assert pinned is not None
     assert pinned[1] == tested
     assert read("rayjob.yaml")["spec"]["rayClusterSpec"]["rayVersion"] == tested
-    assert f"FROM rayproject/ray:{tested}-py311" in (HERE / "Dockerfile").read_text("utf-8")
+    assert f"FROM rayproject/ray:{tested}-py314" in (HERE / "Dockerfile").read_text("utf-8")
     for name in LAUNCHER:
         assert any(f"ray[default]=={tested}" in command for command in read(name)["setup_commands"])
 

@@ -93,7 +93,7 @@ def exchange(path: Path, at: float) -> None:
         key = sorted(data)[int((len(data) - 1) * at)]
         data[key] = [None, -1, "text", [], {"a": 1}, 1e300][int(at * 5.99)]
         path.write_text(json.dumps(data))
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         path.write_text("- 1\n- {a: 2}\n")
 
 

@@ -51,7 +51,7 @@ def record_step(rank: int, size: int) -> StepOps:
     )
 
 
-def start_ranks(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRecord | Outcome, None, None]:
+def start_ranks(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRecord | Outcome]:
     """Stand in for two ranks, which log in every step unless the arguments say otherwise."""
     for step in range(1, STEPS + 1):
         logs = "--silent" not in spec.args and ("--sparse" not in spec.args or step % 3 == 0)
@@ -66,7 +66,7 @@ def start_ranks(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRe
 
 
 @pytest.fixture
-def launch(call: Call, monkeypatch: pytest.MonkeyPatch) -> Generator[Launch, None, None]:
+def launch(call: Call, monkeypatch: pytest.MonkeyPatch) -> Generator[Launch]:
     monkeypatch.setattr(execution, "run_on_local_host", start_ranks)
     Path("train.py").write_text(SCRIPT)
 
@@ -107,7 +107,7 @@ def test_saving_during_a_launch_changes_no_result(
 ) -> None:
     plain, saved = read_run(launch("a")), []
 
-    def start_and_observe(spec: ScriptSpec, stdout: int | None) -> Generator[Any, None, None]:
+    def start_and_observe(spec: ScriptSpec, stdout: int | None) -> Generator[Any]:
         for message in start_ranks(spec):
             yield Heartbeat()
             if Path("runs/b/summary.json").exists():

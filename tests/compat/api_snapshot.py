@@ -29,7 +29,7 @@ def describe_signature(function):
     """Return the parameters as ``"a b= * c **d"``, where ``=`` marks a default, or None if there is no signature."""
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     words = []
     for one in parameters:

@@ -44,8 +44,7 @@ def unpack(archive: Path, folder: Path) -> None:
     """Write the files of ``archive`` to the new folder ``folder``.
 
     Raises:
-        ValueError: if a member is not a regular file inside the folder. Early releases of Python 3.10 and 3.11 lack
-            the filters with which ``extractall`` checks this.
+        ValueError: if a member is not a regular file inside the folder.
     """
     with tarfile.open(archive) as reader:
         folder.mkdir(parents=True)

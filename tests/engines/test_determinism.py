@@ -5,8 +5,6 @@ import torch
 
 from simdist.engines.determinism import require_determinism
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs fp32_precision")
-
 
 @pytest.mark.parametrize("precision", ["none", "ieee", "tf32"])
 def test_tf32_is_off_during_the_run_and_restored(request, precision):

@@ -296,7 +296,9 @@ CALLS = {
     "append": with_store(lambda s: [s.append("a", b"\xff"), s.append("b", "x"), s.get("a"), s.get("b")]),
     "multi": with_store(lambda s: [s.multi_set(["b", "c"], ["2", ""]), s.multi_get(["c", "a"]), s.has_extended_api()]),
     "compare_set": with_store(lambda s: [s.compare_set(key, old, "3") for key in "ab" for old in ("2", "", "1")]),
-    "queue": with_store(lambda s: [*map(s.queue_push, "qq", "12"), s.check(["q"]), s.queue_pop("q"), s.queue_len("q")]),
+    "queue": with_store(
+        lambda s: [*map(s.queue_push, "qq", "12", strict=True), s.check(["q"]), s.queue_pop("q"), s.queue_len("q")]
+    ),
     "list_keys": with_store(lambda s: [s.set("b", ""), sorted(s.list_keys())]),
     "clone": with_store(lambda s: [s.clone().get("a"), s.clone().queue_len("q")]),
     "store after timeout": with_store(use_after_timeout),

@@ -165,14 +165,3 @@ def test_nccl_needs_distinct_gpus_however_many_a_rank_sees(monkeypatch, other, b
     store = torch.distributed.HashStore()
     store.set("simdist/gpu/1", f"{ranks.platform.node()} {other}")
     assert ranks._choose_gpu_backend(store, ranks.Placement(0, 2, 2)) == backend
-
-
-@pytest.mark.parametrize(
-    ("version", "backend", "is_named"),
-    [("2.10.0+cu128", "gloo", True), ("2.10.0", "nccl", False), ("2.6.0", "gloo", False)],
-)
-def test_the_mesh_of_a_gloo_job_keeps_gloo_on_torch_2_10(monkeypatch, version, backend, is_named):
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)(version))
-    monkeypatch.setattr(torch.distributed, "get_backend", lambda: backend)
-    monkeypatch.setattr(ranks, "init_device_mesh", lambda *args, **options: options.get("backend_override"))
-    assert ranks._build_mesh(scenario()) == ({"replicas": "gloo", "shards": "gloo"} if is_named else None)

@@ -108,7 +108,7 @@ def test_distributed_checkpoint_restores_every_replica_exactly(ranks):
 def test_factors_in_bfloat16_are_rounded_alike_on_all_replicas(launched, ranks):
     exact = ranks[0]["process group"]
     check_ranks(ranks, "bfloat16", exact, tolerance=0.02)
-    assert not all(map(torch.allclose, ranks[0]["bfloat16"], exact))
+    assert not all(map(torch.allclose, ranks[0]["bfloat16"], exact, strict=True))
     ledger = launched[0].ledger
     assert set(ledger[ledger.codec == "bf16"].purpose) == {"optimizer"}
 

@@ -56,7 +56,9 @@ def check_trainer(ranks, name, run):
         replicas = tuple(range(rank % (len(ranks) // 2), len(ranks), len(ranks) // 2))
         for step in (*whole, *resumed):
             assert 0 <= step["counted"].get(replicas, 0) - step["reported"].get("replicas", 0) <= TRAINERS_OWN_BYTES
-        assert all(map(torch.equal, whole[-1]["params"], ranks[replicas[0]][name][0]["steps"][-1]["params"]))
+        assert all(
+            map(torch.equal, whole[-1]["params"], ranks[replicas[0]][name][0]["steps"][-1]["params"], strict=True)
+        )
 
 
 @pytest.fixture(scope="module")

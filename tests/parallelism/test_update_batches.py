@@ -73,7 +73,7 @@ def test_trials_leave_global_state_unchanged():
     before = [generator.get_state() for generator in (rule.generator, torch.default_generator)]
     assert find_smallest_batch(make_stack(rule)).parameters == 1
     assert rule.seen == []
-    assert all(map(torch.equal, before, (rule.generator.get_state(), torch.default_generator.get_state())))
+    assert all(map(torch.equal, before, (rule.generator.get_state(), torch.default_generator.get_state()), strict=True))
 
 
 def estimate(rule, policy="dataflow"):
@@ -131,4 +131,4 @@ def test_buckets_of_a_real_job_divide_only_stacks_whose_updates_stay_the_same(ru
 
     params, divided = train(2)
     assert divided == count
-    assert all(map(torch.equal, params, train(None)[0]))
+    assert all(map(torch.equal, params, train(None)[0], strict=True))

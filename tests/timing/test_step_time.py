@@ -77,7 +77,7 @@ def assert_same(one: StepTiming, other: StepTiming) -> None:
 
     def close(a: object, b: object) -> bool:
         if isinstance(a, tuple) and isinstance(b, tuple):
-            return len(a) == len(b) and all(map(close, a, b))
+            return len(a) == len(b) and all(map(close, a, b, strict=True))
         assert isinstance(a, float)
         assert isinstance(b, float)
         return abs(a - b) <= near

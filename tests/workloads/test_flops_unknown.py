@@ -213,4 +213,4 @@ def test_the_module_under_count_keeps_its_bits() -> None:
         out = layer(given)[0]
         found = torch.autograd.grad(out.square().sum(), list(layer.parameters()))
     assert torch.equal(out, plain)
-    assert all(map(torch.equal, found, expected))
+    assert all(map(torch.equal, found, expected, strict=True))

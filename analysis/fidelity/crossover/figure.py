@@ -17,8 +17,8 @@ def draw(curves: pd.DataFrame, times: pd.DataFrame) -> bytes:
         for method, look in styles.items():
             curve = predicted[predicted.method == method]
             points = times[(times.method == method) & (times.delay == delay)]
-            axes.plot(curve.rate * 1e6, curve.predicted, **look.keywords() | {"marker": ""})
-            axes.plot(points.rate * 1e6, points.measured, **look.keywords() | {"linestyle": ""})
+            axes.plot(curve.rate * 1e6, curve.predicted, **look.keywords(marker=""))
+            axes.plot(points.rate * 1e6, points.measured, **look.keywords(linestyle=""))
         axes.set_yscale("log")
         axes.set_title(f"{delay} ms each way" if delay else "No delay")
         style.set_bandwidth_axis(axes, [*predicted.rate * 1e6])

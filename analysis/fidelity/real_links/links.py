@@ -374,7 +374,7 @@ def _answer(host: int, out: IO[str], err: IO[str]) -> Any:
     lines = out.read().splitlines()
     try:
         return json.loads(lines[-1])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise RunError(f"host {host} printed no JSON as its last line:\n{_tail(out)}\n{_tail(err)}") from None
 
 

@@ -11,7 +11,7 @@ import os
 import platform
 import statistics
 from dataclasses import asdict, dataclass, fields
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
@@ -156,7 +156,7 @@ def _launched(hosts: Hosts, method: str) -> Launch:
         hosts.rate_bits,
         tuple(round(end - start, 6) for start, end in pairwise(ends)),
         round(statistics.mean(host["tx_bytes"] for host in found) / STEPS[method], 1),
-        datetime.now(timezone.utc).isoformat(timespec="seconds"),
+        datetime.now(UTC).isoformat(timespec="seconds"),
         platform.release(),
         version("torch"),
     )

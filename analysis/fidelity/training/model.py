@@ -32,8 +32,8 @@ class Block(nn.Module):
         q, k, v = self.qkv(self.norm_attention(x)).unflatten(-1, (3 * HEADS, -1)).transpose(-3, -2).chunk(3, -3)
         mixed = scaled_dot_product_attention(q, k, v, is_causal=True)
         x = x + self.out(mixed.transpose(-3, -2).flatten(-2))
-        hidden: Tensor = self.down(gelu(self.up(self.norm_hidden(x))))
-        return x + hidden
+        output: Tensor = x + self.down(gelu(self.up(self.norm_hidden(x))))
+        return output
 
 
 class ByteGPT(nn.Module):

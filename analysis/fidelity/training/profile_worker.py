@@ -46,7 +46,7 @@ def deliver_nothing(method: str, training: Training) -> None:
     if method == "ddp":
         assert isinstance(training.model, DistributedDataParallel)
         training.model.register_comm_hook(None, lambda _, bucket: _done(bucket.buffer()))
-    dist.all_reduce = lambda tensor, **_: Delivered([tensor])
+    vars(dist)["all_reduce"] = lambda tensor, **_: Delivered([tensor])
 
 
 def _done(value: Tensor) -> torch.futures.Future[Any]:

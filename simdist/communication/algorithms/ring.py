@@ -52,7 +52,7 @@ class Ring(Plan):
     def on(self, group: GroupShape) -> Plan:
         multi_nic = len(build_channel_rings(group.members, group.servers, group.cards)) > 1
         # If ranks are interleaved across servers, a ring in rank order would visit each server repeatedly.
-        interleaved = sum(map(ne, group.servers, group.servers[1:])) >= len(set(group.servers)) > 1
+        interleaved = sum(map(ne, group.servers, group.servers[1:], strict=False)) >= len(set(group.servers)) > 1
         return MultiChannelRing(servers=group.servers, cards=group.cards) if multi_nic or interleaved else Ring()
 
     def phases(self, op: str, payload_bytes: int, members: int, root: int) -> tuple[Phase, ...]:

@@ -152,7 +152,7 @@ class PeriodicReplay(StepReplay):
             if not self._have_equal_states(first, second, third):
                 continue
             advances = [after - before for before, after in zip(second.parts, third.parts, strict=True)]
-            count = min(map(_count_repeats, self._current.values(), advances))
+            count = min(map(_count_repeats, self._current.values(), advances, strict=False))
             if count and self._have_equal_events(first, second, third):
                 self._skip(second, third, advances, count)
             return

@@ -135,7 +135,7 @@ class SharedCalls:
             if index.used:
                 return None
             return _Recording(tuple(waves), _axis_names(worker), stop.value)
-        except (Exception, SystemExit):  # If the hidden index is not the cause, the worker's own call raises it again.
+        except Exception, SystemExit:  # If the hidden index is not the cause, the worker's own call raises it again.
             return None
         finally:
             coroutine.close()
@@ -165,5 +165,6 @@ def _summarize_argument(name: str, value: Any, values: list[Hashable]) -> Hashab
         return MethodType(id, value)  # a bound method compares its object by identity, and keeps it alive
     if name == "worker":
         axes = tuple((parse_axis(axis.name)[0], axis.size, axis.label) for axis in _axes(value))
-        return axes, value.count, value.measures, value.dealer and value.dealer.size, type(value.ops)
+        kind: Any = type(value.ops)
+        return axes, value.count, value.measures, value.dealer and value.dealer.size, kind
     return name if name == "step" else (name, summarize_shapes(value, values))

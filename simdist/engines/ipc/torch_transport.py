@@ -71,7 +71,7 @@ class TorchExchange(Exchange):
             self._group._set_default_backend(kind)
             self._group._register_backend(self._device, kind, connected)
             # NCCL would wait for each transfer before the next, unless they form one batch.
-            self._batched = getattr(connected, "supports_coalescing", backend == "nccl")  # since torch 2.7
+            self._batched = connected.supports_coalescing
             # NCCL connects on first use, for which all processes must take part.
             self._group.allreduce([torch.zeros(1, device=self._device)]).wait(timeout)
         except PeerUnreachableError:
@@ -97,8 +97,7 @@ class TorchExchange(Exchange):
         if listener is not None:
             # Without a socket of ours, the store would listen on all interfaces.
             options = {"wait_for_workers": False, "master_listen_fd": listener.detach()}
-            # The libuv server of earlier versions takes no socket.
-            return store(self._hosts[0], port, None, True, timeout, use_libuv=torch.__version__ >= "2.8", **options)
+            return store(self._hosts[0], port, None, True, timeout, **options)
         # The store's own client tries again for minutes.
         rendezvous.check_reachable(PeerEndpoint(self._hosts[0], port), self._hosts[self.me])
         return store(self._hosts[0], port, None, False, timeout)

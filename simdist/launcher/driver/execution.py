@@ -202,7 +202,7 @@ def _may_spawn(script: ScriptSettings) -> bool:
     file = script.script.replace(".", "/") + ".py" if script.module else script.script
     try:
         nodes = list(ast.walk(ast.parse(Path(script.directory, file).read_bytes())))
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     called = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)} - {"psutil.Process"}
     texts = {node.value for node in nodes if isinstance(node, ast.Constant)}

@@ -136,7 +136,7 @@ def watch_backward(roots: Iterable[Tensor], observations: Sequence[Observation])
             owner.enter(_name_edge(node, number))
         if node not in visited:
             visited.add(node)
-            edges += [(owner, *edge) for edge in node.next_functions]
+            edges += [(owner, following, place) for following, place in node.next_functions]
             if owner is not None:
                 owner.watch(node)
 

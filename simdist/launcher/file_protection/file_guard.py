@@ -14,7 +14,6 @@ import functools
 import hashlib
 import io
 import os
-import pathlib
 import shutil
 import stat
 import sys
@@ -64,14 +63,11 @@ class FileGuard:
         wrappers += [
             (sys.modules[name], (alias,), self._open_file) for name, alias in aliases.items() if name in sys.modules
         ]
-        accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10's pathlib keeps its own references
         for owner, names, wrapper in wrappers:
             for name in filter(functools.partial(hasattr, owner), names):
                 original = getattr(owner, name)
                 patched = functools.wraps(original)(functools.partial(wrapper, original))
                 setattr(owner, name, patched)
-                if getattr(accessor, name, None) is original:
-                    setattr(accessor, name, patched)
                 for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
                     if original in functions:
                         functions.add(patched)

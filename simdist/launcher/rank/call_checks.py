@@ -32,7 +32,7 @@ def check_reduction(reduction: str, dtype: torch.dtype) -> None:
     """Raise a RuntimeError unless the hub can apply a reduction to ``dtype``."""
     try:
         reduce_inputs([torch.ones(1, dtype=dtype, device="cpu") for _ in range(2)], reduction)
-    except (RuntimeError, KeyError):
+    except RuntimeError, KeyError:
         raise RuntimeError(f"cannot use ReduceOp.{reduction} with {dtype}; use another reduction or dtype") from None
 
 

@@ -90,7 +90,8 @@ class Signature:
             self.items.append(id(value))
         else:
             contents = [vars(value)]
-        self.items.append((type(value), len(contents)))
+        kind: Any = type(value)
+        self.items.append((kind, len(contents)))
         return contents
 
 

@@ -30,9 +30,7 @@ class RecordingGroup(dist.ProcessGroup):
     needs_main_thread = True
 
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
-        # The stubs lack this two-argument constructor, which is the one for Python subclasses.
-        # torch's stubs lack the constructor that Python backends use.
-        super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
+        super().__init__(members.index(context.rank), len(members))
         self._context = context
         #: Tells :mod:`simdist.optim` that gradients are equal on all ranks only because they have no real values.
         self.has_placeholders = context.spec.shapes_only

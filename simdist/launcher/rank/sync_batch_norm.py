@@ -47,8 +47,7 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
 @fuse_operators
 def _normalize(layer: Any, input: Tensor) -> Tensor:
     x = input.to(torch.promote_types(input.dtype, torch.float32))
-    # torch leaves Function.apply without types.
-    mean, variance, count = _Statistics.apply(x.transpose(0, 1).flatten(1), layer.process_group)  # type: ignore[no-untyped-call]
+    mean, variance, count = _Statistics.apply(x.transpose(0, 1).flatten(1), layer.process_group)
     if layer.track_running_stats:
         layer.num_batches_tracked.add_(1)
         momentum = 1 / int(layer.num_batches_tracked) if layer.momentum is None else layer.momentum

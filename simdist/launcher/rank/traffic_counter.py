@@ -40,7 +40,7 @@ class Traffic:
     score_bytes: int = 0
 
     def __add__(self, other: Traffic) -> Traffic:
-        return Traffic(*map(operator.add, vars(self).values(), vars(other).values()))
+        return Traffic(*map(operator.add, vars(self).values(), vars(other).values(), strict=True))
 
 
 class TrafficCounter:

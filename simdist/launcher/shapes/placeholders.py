@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import mmap
-import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,8 +20,8 @@ from torch.utils._pytree import tree_map_only
 MAX_FLOATS, MAX_INTEGERS = 2**20, 2**27
 _VALUE = "_simdist_placeholder"
 _MIN_MAPPED_BYTES = 2**16
-#: Without MAP_NORESERVE, which Python names only from 3.13, Linux rejects a mapping that is larger than its RAM.
-_MAP_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | (0x4000 if sys.platform == "linux" else 0)
+#: Without MAP_NORESERVE, Linux rejects a mapping that is larger than its RAM.
+_MAP_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_NORESERVE
 #: Operators whose result is taken to have the value of their first placeholder.
 _PRESERVING = frozenset({"any", "all", "sum", "max", "amax", "min", "amin", "stack", "cat", "_to_copy", "copy_"})
 # The functions from before the CUDA shim, whose wrappers would slow down every operator.
@@ -105,7 +104,7 @@ def derive_value(op: Any, args: Sequence[Any], kwargs: dict[str, Any], unknown: 
     try:
         args, kwargs = tree_map_only(Tensor, _take_element, (args, kwargs))
         value = float(op(*args, **kwargs))
-    except (RuntimeError, TypeError, IndexError):  # such as a division by zero, several results, or no element
+    except RuntimeError, TypeError, IndexError:  # such as a division by zero, several results, or no element
         return default
     return value if math.isfinite(value) else default
 

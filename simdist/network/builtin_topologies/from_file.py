@@ -225,7 +225,7 @@ def _parse_host_indices(value: Any, where: str) -> list[int]:
     parts = value if isinstance(value, list) else str(value).split(",")
     try:
         hosts = [int(str(part).removesuffix(".0")) for part in parts]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         hosts = [-1]
     if min(hosts, default=0) < 0:
         raise InputError(f'got worker={value!r} on {where}; expected a nonnegative integer, or several such as "0,1"')

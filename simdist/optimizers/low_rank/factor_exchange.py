@@ -23,11 +23,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Self
 
 import torch
 from pydantic import model_validator
 from torch import Tensor
-from typing_extensions import Self
 
 from simdist.codecs.config import CodecName, get_cached_codec, warn_if_residual_diverges
 from simdist.exchange import Channel, MeanChannel

@@ -126,7 +126,7 @@ def _reject_other_protocols(torch_class: type[Optimizer]) -> None:
 def _hints(torch_class: type[Optimizer]) -> dict[str, Any]:
     try:
         return typing.get_type_hints(torch_class.__init__)
-    except (NameError, TypeError, AttributeError):  # e.g. names imported only under TYPE_CHECKING
+    except NameError, TypeError, AttributeError:  # e.g. names imported only under TYPE_CHECKING
         return {}
 
 
@@ -138,7 +138,7 @@ def _argument(annotation: Any, default: Any) -> Argument | None:
     if default is not MISSING:
         try:  # annotations can be wrong, so ignore one that rejects the default
             TypeAdapter(plain_type).validate_python(default)
-        except (ValidationError, PydanticUserError):
+        except ValidationError, PydanticUserError:
             plain_type = Any
     return Argument(plain_type, default)
 
@@ -155,9 +155,9 @@ def _narrow_to_plain(annotation: Any) -> Any:
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is Literal:
         return annotation
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         members = [narrowed for each in inner if (narrowed := _narrow_to_plain(each)) is not MISSING]
-        # ``X | Y`` cannot be written for a runtime list of members, and Python 3.10 has no alternative to Union.
+        # ``X | Y`` cannot be written for a runtime list of members.
         return typing.Union[tuple(members)] if members and members != [type(None)] else MISSING  # noqa: UP007
     if origin is tuple:
         members = [each if each is Ellipsis else _narrow_to_plain(each) for each in inner]

@@ -41,7 +41,7 @@ def stack_workers(states: Grid, initial: Any) -> Any:
         return [stack_workers(select(states, index), item) for index, item in enumerate(initial)]
     if not isinstance(first, Tensor) or initial.ndim < 2:
         return first
-    if initial.shape[0] == 1 and all(all(map(torch.equal, row, states[0])) for row in states[1:]):
+    if initial.shape[0] == 1 and all(all(map(torch.equal, row, states[0], strict=True)) for row in states[1:]):
         states = states[:1]
     if initial.shape[1] == 1 and all(torch.equal(x, row[0]) for row in states for x in row[1:]):
         states = [row[:1] for row in states]

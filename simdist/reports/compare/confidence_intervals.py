@@ -9,19 +9,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 
 from simdist.storage.schemas import Column
 
-Number = TypeVar("Number", float, Column)
-
 CONFIDENCE = 0.95
 
 
 @dataclass(frozen=True)
-class Interval(Generic[Number]):
+class Interval[Number: (float, Column)]:
     """A mean with its confidence interval; scalar or elementwise over arrays.
 
     Attributes:

@@ -73,7 +73,7 @@ def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offs
     for place, one in zip(places, multipliers, strict=True):
         if one and one.limit:
             direction: Any = {"lolims" if one.bound == "lower" else "uplims": True}
-            axes.errorbar(place, one.limit, yerr=0.04 * one.limit, **direction, **style.keywords() | {"linestyle": "-"})
+            axes.errorbar(place, one.limit, yerr=0.04 * one.limit, **direction, **style.keywords(linestyle="-"))
         elif one and not one.is_baseline:
             seeds = [*one.by_seed.values()]
             axes.plot([place] * len(seeds), seeds, ".", markersize=4, color=style.color, alpha=0.6)

@@ -63,7 +63,7 @@ def _plot_losses(comparison: Comparison, limit: float) -> Figure:
             entries.append((Line2D([], [], linestyle="none"), f"{method.label}: no loss yet"))
             continue
         style = drawn[method.label] = styles[method.label]
-        look = style.keywords() | {"markevery": np.isin(dense, rates)}
+        look = style.keywords(markevery=np.isin(dense, rates))
         axes.plot(dense, losses.mean, label=method.label, alpha=NEAR_MISS_OPACITY, **look)
         axes.plot(dense, np.where(is_final, losses.mean, np.nan), **look)
         if losses.count > 1:

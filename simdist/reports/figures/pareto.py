@@ -59,7 +59,7 @@ def plot_pareto(comparison: Comparison) -> Figure:
             if method.label in losses
         }
         for label, (x, loss) in points.items():
-            look = styles[label].keywords() | {"linestyle": "none", "markersize": 7.5}
+            look = styles[label].keywords(linestyle="none", markersize=7.5)
             half = loss.half_width if math.isfinite(loss.half_width) else None
             axes.errorbar(x, loss.mean, yerr=half, capsize=3, elinewidth=1.2, label=label, gid="point", **look)
         front = _front([(x, loss.mean) for x, loss in points.values()])

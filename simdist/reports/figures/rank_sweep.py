@@ -152,9 +152,9 @@ def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
 
 def _draw_series(axes: Axes, name: str, x: Sequence[float], y: Sequence[float], styles: Sequence[LineStyle]) -> Line2D:
     """Join a series in the style of its highest rank, and give each point the marker that its method has elsewhere."""
-    [line] = axes.plot(x, y, label=name, **styles[-1].keywords() | {"markevery": [len(x) - 1]})
+    [line] = axes.plot(x, y, label=name, **styles[-1].keywords(markevery=[len(x) - 1]))
     for point in range(len(x) - 1):
-        axes.plot(x[point], y[point], gid="point", **styles[point].keywords() | {"linestyle": "none"})
+        axes.plot(x[point], y[point], gid="point", **styles[point].keywords(linestyle="none"))
     return line
 
 

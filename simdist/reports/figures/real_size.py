@@ -63,7 +63,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     for label in [*styles, *(label for label in comparison.time_curves if comparison.choices[label].is_one_site)]:
         days = interpolate_seconds(comparison.scale_times(label, 1 / SECONDS_PER_DAY), dense)
         multiplier = comparison.get_multiplier(label)
-        look = styles[label].keywords() | {"markevery": np.isin(dense, rates)} if label in styles else {**ONE_SITE_LINE}
+        look = styles[label].keywords(markevery=np.isin(dense, rates)) if label in styles else {**ONE_SITE_LINE}
         low, high = multiplier.band
         if math.isinf(high):
             look["alpha"] = NEAR_MISS_OPACITY

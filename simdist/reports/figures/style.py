@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from io import BytesIO
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec
 from weakref import WeakKeyDictionary
 
 import matplotlib
@@ -38,7 +38,6 @@ from simdist.storage.labels import rate_label
 from simdist.storage.run_reader import Run
 
 P = ParamSpec("P")
-R = TypeVar("R")
 
 WIDTH = 6.2  # inches; about 800 pixels at DPI
 DPI = 130
@@ -78,7 +77,7 @@ _RC: Any = {
 }
 
 
-def with_style(draw: Callable[P, R]) -> Callable[P, R]:
+def with_style[**P, R](draw: Callable[P, R]) -> Callable[P, R]:
     """Decorate a drawing function to run with simdist's rcParams, restoring the caller's afterwards."""
 
     @functools.wraps(draw)
@@ -99,8 +98,8 @@ class LineStyle:
     dashes: Any
     marker: str
 
-    def keywords(self) -> dict[str, Any]:
-        """Return keyword arguments for ``Axes.plot``."""
+    def keywords(self, **changes: Any) -> dict[str, Any]:
+        """Return keyword arguments for ``Axes.plot``, of which ``changes`` replace or add some."""
         hollow = self.marker in "sD"
         return {
             "color": self.color,
@@ -108,6 +107,7 @@ class LineStyle:
             "marker": self.marker,
             "markerfacecolor": "white" if hollow else self.color,
             "markeredgecolor": self.color,
+            **changes,
         }
 
 

@@ -125,9 +125,8 @@ def _draw_methods(
         own_rates, own_logs = simulated[label]
         curve = {**dict(zip(own_rates, np.exp(own_logs.mean), strict=True)), **comparison.time_curves.get(label, {})}
         dense = np.geomspace(rates[0], rates[-1], LINE_POINTS)
-        look = styles[label].keywords()
-        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **look | {"linestyle": "none"})
-        axes.plot(dense, evaluate(curve, dense), **look | {"marker": ""})
+        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **styles[label].keywords(linestyle="none"))
+        axes.plot(dense, evaluate(curve, dense), **styles[label].keywords(marker=""))
         if (logs.half_width > 0).any():  # use offset error bars, because bands would overlap
             offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(points) - 1) / 2))
             bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
@@ -139,7 +138,7 @@ def _draw_methods(
     for method in comparison.shown:
         if miss := near.get(method.label):
             dense = np.union1d(np.geomspace(common[0], common[-1], LINE_POINTS), common)
-            look = styles[method.label].keywords() | {"markevery": np.isin(dense, common), "alpha": NEAR_MISS_OPACITY}
+            look = styles[method.label].keywords(markevery=np.isin(dense, common), alpha=NEAR_MISS_OPACITY)
             [line] = axes.plot(dense, evaluate(dict(zip(common, miss.seconds, strict=True)), dense), **look)
             entries.append((line, f"{method.label}: {miss.text}"))
         elif method.label not in points and not method.lacks_loss(comparison.target.kind):

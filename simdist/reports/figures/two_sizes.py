@@ -105,7 +105,7 @@ def _draw_panel(
     shortest = min(min(curve.values()) for curve in curves.values())
     scale, unit = choose_run_time_unit(shortest)
     for label, curve in curves.items():
-        look = styles[label].keywords() | {"markevery": np.isin(dense, rates)} if label in styles else ONE_SITE_LINE
+        look = styles[label].keywords(markevery=np.isin(dense, rates)) if label in styles else ONE_SITE_LINE
         axes.plot(dense, interpolate_seconds(curve, dense) / scale, label=label, **look)
     low = shortest / scale / 1.15
     slowest = max(min(curve.values()) for curve in curves.values()) / scale

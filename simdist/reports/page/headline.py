@@ -171,7 +171,8 @@ def _format_ranges(rows: Sequence[tuple[str, str, str]], width: int) -> list[str
     for row in rows:
         cells = (textwrap.wrap(text, size, break_on_hyphens=False) for text, size in zip(row, widths, strict=True))
         lines += [
-            _GAP.join(["", *map(str.ljust, parts, widths)]).rstrip() for parts in zip_longest(*cells, fillvalue="")
+            _GAP.join(["", *map(str.ljust, parts, widths, strict=False)]).rstrip()
+            for parts in zip_longest(*cells, fillvalue="")
         ]
     return lines
 
@@ -328,7 +329,7 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
     lines = textwrap.wrap(table.title, width)
     for label, *cells in rows:
         start, *rest = textwrap.wrap(label, first, subsequent_indent=_GAP) or [""]
-        lines += [_GAP.join([start.ljust(first), *map(str.rjust, cells, others)]), *rest]
+        lines += [_GAP.join([start.ljust(first), *map(str.rjust, cells, others, strict=False)]), *rest]
     return "\n".join([*lines, *textwrap.wrap(table.note, width)])
 
 

@@ -120,7 +120,7 @@ def _read_page(folder: Path) -> str:
     """Return the page in ``folder``, or an empty string unless simdist wrote one."""
     try:
         text = (folder / PAGE).read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError:
         return ""
     return text if _GENERATOR_TAG in text else ""
 

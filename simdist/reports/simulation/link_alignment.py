@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import has_windows
@@ -26,7 +26,6 @@ from simdist.timing.overlap.bucket_choice import chooses_buckets
 
 #: Overrides of timing settings, by run.
 Changes: TypeAlias = "Mapping[Run, Mapping[str, Any]]"
-Change = TypeVar("Change")
 
 
 def align_link_use(
@@ -134,7 +133,7 @@ def _gains(run: Run, connections: float, simulator: RunSimulator) -> bool:
     return bool(before > (1 + RESOLUTION) * after)
 
 
-def _apply(
+def _apply[Change](
     runs: Sequence[Run], changes: Mapping[Run, Change], change: Callable[[Run, Change], Run]
 ) -> tuple[list[Run], list[str]]:
     """Return the runs with their ``changes``, and the labels of those whose results change; none unless all can."""

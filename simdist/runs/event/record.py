@@ -181,7 +181,7 @@ class EventRecord:
             return False
         try:
             self._value_loop.turn()
-        except (ProgramError, DeadlockError):
+        except ProgramError, DeadlockError:
             if self._timing_loop is not None:
                 self._timing_loop.run_incomplete_steps()
             raise

@@ -7,17 +7,16 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 from simdist.storage.schemas import Column
 
 #: Relative difference up to which two times differ only by rounding.
 TOLERANCE = 1e-10
 
-Seconds = TypeVar("Seconds", float, Column)
 
-
-def follow_line(seconds: Mapping[float, Seconds], low: float, high: float, rate: float) -> Seconds:
+def follow_line[Seconds: (float, Column)](
+    seconds: Mapping[float, Seconds], low: float, high: float, rate: float
+) -> Seconds:
     """Return the time at ``rate`` on the line in 1 / bandwidth through the times at two other bandwidths."""
     share = (1 / rate - 1 / high) / (1 / low - 1 / high)
     return seconds[high] + share * (seconds[low] - seconds[high])

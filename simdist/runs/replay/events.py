@@ -214,7 +214,7 @@ class EventSteps(RecordedSteps):
             return EventReplay(self, conditions, options, build_timeline(conditions, options.shared))
         try:
             return EventReplay(self, conditions, options, self.build_reduced_clock(conditions, options))
-        except (AsymmetryError, DeadlockError):  # the message of a deadlock names all waiting workers
+        except AsymmetryError, DeadlockError:  # the message of a deadlock names all waiting workers
             clock = self.build_reduced_clock(conditions, options, finds_symmetry=False)
             return EventReplay(self, conditions, options, clock)
 

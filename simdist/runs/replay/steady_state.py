@@ -142,7 +142,9 @@ class SteadyReplay(Replay):
 
     @cached_property
     def timelines(self) -> list[StepTimeline]:
-        timelines = list(map(StepTimeline.scale, self._replayed.timelines[self._steps.start :], self._factors.tolist()))
+        timelines = list(
+            map(StepTimeline.scale, self._replayed.timelines[self._steps.start :], self._factors.tolist(), strict=False)
+        )
         wait = max(0.0, self.seconds - sum(one.end - one.start for one in timelines))
         return [*timelines[:-1], replace(timelines[-1], end=timelines[-1].end + wait)]
 

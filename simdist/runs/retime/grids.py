@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 from simdist.errors import InputError
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.sweep.grid import expand_grid
-from simdist.scenario.overrides import S
+from simdist.scenario.timing_config import Conditions
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
-def count_networks(scenarios: Sequence[S], retime: Mapping[str, list[Any]]) -> int:
+def count_networks[S: Scenario | Conditions](scenarios: Sequence[S], retime: Mapping[str, list[Any]]) -> int:
     """Return the number of networks that ``--retime`` asks for.
 
     Raises:

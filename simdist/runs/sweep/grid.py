@@ -6,16 +6,20 @@ import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic
+from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
 from simdist.machine.limits import SWEEP_POINT_LIMIT
 from simdist.runs.sweep.naming import LABEL, folder_name
-from simdist.scenario.overrides import S, override
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+
+if TYPE_CHECKING:
+    from simdist.scenario.scenario import Scenario
 
 
 @dataclass(frozen=True)
-class GridPoint(Generic[S]):
+class GridPoint[S: Scenario | Conditions]:
     """One point of a parameter grid: its folder name, its overrides and the resulting settings."""
 
     name: str
@@ -23,7 +27,7 @@ class GridPoint(Generic[S]):
     scenario: S
 
 
-def expand_grid(
+def expand_grid[S: Scenario | Conditions](
     base: S,
     over: Mapping[str, Sequence[Any]],
     fixed: Mapping[str, Any] = {},

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
 from simdist.machine.parallel_calls import has_cluster
@@ -38,7 +38,6 @@ from simdist.user_frames import describe_error
 if TYPE_CHECKING:
     from simdist.ray.tasks import FolderJob
 
-T = TypeVar("T")
 
 _RESULT_FILE = "result.pickle"
 
@@ -71,7 +70,7 @@ def pack_inputs(scenario: Scenario, start: SharedStart | None) -> DriverInputs:
     return DriverInputs.for_cluster(attach_commits(scenario, start.state.commits), start.state.libraries)
 
 
-def inspect_model(function: Callable[[Scenario], T], scenario: Scenario) -> T:
+def inspect_model[T](function: Callable[[Scenario], T], scenario: Scenario) -> T:
     """Return ``function(scenario)``, which builds the scenario's model. With a cluster, a node calls it.
 
     Raises:
@@ -123,7 +122,7 @@ def _describe_on_driver(scenario: Scenario) -> StartState:
     return replace(start, may_be_cached=False)  # the nodes get the tensors that the driver has cached
 
 
-def _call_on_nodes(
+def _call_on_nodes[T](
     function: Callable[[Scenario], T], scenarios: Mapping[str, Scenario]
 ) -> tuple[dict[str, T], dict[str, str]]:
     """Return by name the results of ``function`` on the cluster, and the error messages of the calls that fail."""

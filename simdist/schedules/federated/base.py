@@ -334,7 +334,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         outer = state.outer._replace(trained=state.outer.trained._replace(buffers=combined))
         kept = {str(client): memory for client, memory in zip(clients, memories, strict=True) if memory}
         state = state._replace(outer=outer, memories=DynamicState(state.memories | kept))
-        results = list(map(ClientResult, changes, controls, memories))
+        results = list(map(ClientResult, changes, controls, memories, strict=False))
         return await self.aggregate(worker.within("shards"), state, clients, results)
 
     def _list_peers(self, worker: Worker) -> Sequence[int]:

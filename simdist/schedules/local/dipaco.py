@@ -199,7 +199,7 @@ class DiPaCoProgram(LocalProgram):
             own, mean = await outer.average_change(group, own, change, step)
             return await outer.update(group, own, mean)
 
-        states = await together(*map(update, modules, state.modules))
+        states = await together(*map(update, modules, state.modules, strict=True))
         anchors = [module.outer.layout.unstack(own.anchor) for module, own in zip(modules, states, strict=True)]
         return self.replace_shards(state._replace(modules=states), {k: x for part in anchors for k, x in part.items()})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
@@ -12,8 +12,6 @@ from simdist.errors import InputError
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.program import Worker, together
 from simdist.program.state_serialization import from_plain, iter_tensors, to_plain
-
-T = TypeVar("T")
 
 
 async def send_state(worker: Worker, to: int, state: Any, tag: str) -> None:
@@ -33,7 +31,7 @@ async def send_state(worker: Worker, to: int, state: Any, tag: str) -> None:
     await together(*map(send, count(), tensors))
 
 
-async def receive_state(worker: Worker, source: int, like: T, tag: str) -> T:
+async def receive_state[T](worker: Worker, source: int, like: T, tag: str) -> T:
     """Receive a state from :func:`send_state`, and rebuild it with the classes of ``like``."""
     first = await worker.receive(source, tag=f"{tag}/0")
     total, structure = first.note

@@ -61,4 +61,4 @@ async def average_optimizer_moments(
         mean = await a.rule.average_moments(a.stack, own, moments, label_moments(worker, replica, a))
         return a.rule.bound_moments(mean) if bounded else mean
 
-    return state._replace(rules=await together(*map(average, replica.layout.assignments, state.rules)))
+    return state._replace(rules=await together(*map(average, replica.layout.assignments, state.rules, strict=True)))

@@ -42,7 +42,7 @@ class StreamLoads:
             edges.source * members + edges.target, return_inverse=True, return_counts=True
         )
         senders, receivers = (groups[:, ranks].ravel().tolist() for ranks in divmod(pairs, members))
-        routes = list(map(network.route, senders, receivers))
+        routes = list(map(network.route, senders, receivers, strict=True))
         shape = len(groups), len(pairs)
         self._latency = np.array([route.latency for route in routes]).reshape(shape)
         windows = np.fromiter(chain.from_iterable(route.window for route in routes), dtype=np.float64)

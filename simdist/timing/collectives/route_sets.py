@@ -114,7 +114,9 @@ class RouteSet:
 
     def __init__(self, network: Network, groups: Index, source: IntArray, target: IntArray) -> None:
         self._shape = groups.shape[0], len(source)
-        routes = list(map(network.route, groups[:, source].ravel().tolist(), groups[:, target].ravel().tolist()))
+        routes = list(
+            map(network.route, groups[:, source].ravel().tolist(), groups[:, target].ravel().tolist(), strict=True)
+        )
         self._latency = np.array([route.latency for route in routes])
         self._ack_latency = np.array([route.ack_latency for route in routes])
         self._crossed: Index = np.array([link for route in routes for link in route.links], dtype=np.intp)

@@ -69,7 +69,7 @@ class MessageTable:
         for phase in () if rounds else list_timed_phases(plan, op, payload_bytes, members, root, evens):
             for step in range(1 if phase.alike else phase.steps):
                 messages = phase.moves(step).messages()
-                if not (rounds and all(map(np.array_equal, messages, rounds[-1]))):
+                if not (rounds and all(map(np.array_equal, messages, rounds[-1], strict=False))):
                     rounds.append(messages)
                     repeats.append(0)
                 repeats[-1] += phase.steps if phase.alike else 1
@@ -113,4 +113,4 @@ def tabulate_messages(plan: Plan, op: str, payload_bytes: int, members: int, roo
 def list_routes(network: Network, groups: Index, connections: IntArray) -> list[Route]:
     """Return the routes of a :class:`MessageTable`'s ``connections`` in each row of workers in ``groups``, in turn."""
     senders, receivers = (groups[:, ranks].ravel().tolist() for ranks in divmod(connections, groups.shape[1]))
-    return list(map(network.route, senders, receivers))
+    return list(map(network.route, senders, receivers, strict=False))

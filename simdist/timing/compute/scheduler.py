@@ -128,7 +128,9 @@ class _ScalarSchedulers:
         self._schedulers = [ScalarScheduler() for _ in range(workers)]
 
     def add(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
-        begin, end = zip(*map(ScalarScheduler.add, self._schedulers, ready.tolist(), seconds.tolist()), strict=True)
+        begin, end = zip(
+            *map(ScalarScheduler.add, self._schedulers, ready.tolist(), seconds.tolist(), strict=True), strict=True
+        )
         return np.array(begin), np.array(end)
 
 

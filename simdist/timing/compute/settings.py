@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, Self, get_args
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
-from typing_extensions import Self
 
 from simdist.communication.algorithms.nccl_model import Gpu
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype

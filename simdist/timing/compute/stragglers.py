@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 from statistics import fmean
-from typing import Annotated, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, NamedTuple, TypeAlias
 
 import numpy as np
 from pydantic import AfterValidator
@@ -278,7 +278,6 @@ class StragglerTrace(Stragglers):
 
 _COLUMNS = ("step", "worker", "slowness")
 _EXPECTED = f"expected the header {','.join(_COLUMNS)} and rows such as 3,0,1.5"
-_Number = TypeVar("_Number", int, float)
 
 
 def _read_table(path: Path, decimal: DecimalSeparator | None) -> CsvTable:
@@ -293,7 +292,7 @@ def _read_table(path: Path, decimal: DecimalSeparator | None) -> CsvTable:
     return sheet.select([headings.index(name) for name in _COLUMNS], _EXPECTED)
 
 
-def _parse_column(sheet: CsvTable, column: int, parse: Callable[[str], _Number]) -> list[_Number]:
+def _parse_column[Number: (int, float)](sheet: CsvTable, column: int, parse: Callable[[str], Number]) -> list[Number]:
     cells = sheet.normalize_column(column)
     parsed = {}
     for cell in dict.fromkeys(cells):

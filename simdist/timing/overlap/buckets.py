@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from itertools import accumulate, zip_longest
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.compute_types import GradientReadiness
@@ -47,9 +47,6 @@ class _UnitReductions(NamedTuple):
     ready: PassPoint
     size: int
     waves: Waves
-
-
-BucketEntry = TypeVar("BucketEntry", _GradientPart, _UnitReductions)
 
 
 def build_buckets(step: StepOps, passes: Sequence[RecordedPass], first: int, limit: int) -> list[Bucket]:
@@ -95,7 +92,9 @@ def split_reduction_rounds(step: StepOps, passes: Sequence[RecordedPass]) -> lis
     return groups
 
 
-def _fill_buckets(loads: Sequence[BucketEntry], first: int, limit: int) -> list[list[BucketEntry]]:
+def _fill_buckets[BucketEntry: (_GradientPart, _UnitReductions)](
+    loads: Sequence[BucketEntry], first: int, limit: int
+) -> list[list[BucketEntry]]:
     filled: list[list[BucketEntry]] = []
     size, capacity = 0, 0
     for load in loads:

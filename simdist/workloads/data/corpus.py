@@ -116,7 +116,7 @@ class Corpus:
         for narrower in (np.uint32, np.uint16):
             if start.itemsize > np.dtype(narrower).itemsize:
                 numbers = start.view(narrower)
-                if numbers.max() < vocabulary and numbers[1::2].any():
+                if int(numbers.max()) < vocabulary and numbers[1::2].any():
                     name = np.dtype(narrower).name
                     raise InputError(
                         f"{got}; expected {self.unit} below the vocabulary size, which holds if the data is read as "

@@ -62,7 +62,7 @@ def check_format(format: str) -> str:
         return format
     try:
         "".encode(format)
-    except (LookupError, UnicodeError, ValueError):
+    except LookupError, UnicodeError, ValueError:
         raise InputError(
             f"got the format {format!r}; expected one of {', '.join(_FORMATS)}, or an encoding such as utf-16."
             f"{suggest(format, _FORMATS)}"
@@ -88,7 +88,7 @@ def has_rows(path: Path, format: str, field: str, whole: bool) -> bool:
             with opening(path, "rb") as file:
                 return starts_with_json_rows(file, format if encoded else "utf-8", field if whole else None)
         return format in ("auto", "rows") and is_columnar_file(path)
-    except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError):
+    except OSError, EOFError, ValueError, zlib.error, lzma.LZMAError:
         return False  # the error is reported when the file is read
 
 

@@ -289,7 +289,7 @@ def _serialize_leaf(leaf: Any) -> bytes:
     if not isinstance(leaf, Tensor):
         try:
             leaf = torch.as_tensor(leaf)
-        except (TypeError, ValueError, RuntimeError):  # for example a string or a PIL image
+        except TypeError, ValueError, RuntimeError:  # for example a string or a PIL image
             pixels = leaf.tobytes() if hasattr(leaf, "tobytes") else b""
             return re.sub(r" at 0x[0-9a-f]+", "", repr(leaf)).encode() + bytes(pixels)
     if leaf.is_meta:  # a plan's batch

@@ -94,7 +94,7 @@ def run_masked_attention(
 
 def _apply(kernel: _Kernel, inputs: Iterable[Any]) -> Tensor:
     tensors = [x for x in inputs if isinstance(x, Tensor)]
-    out: Tensor = KernelStandIn.apply(kernel, *tensors)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    out: Tensor = KernelStandIn.apply(kernel, *tensors)
     return out
 
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from simdist.program.forward_segment import ForwardSegment
 from simdist.workloads.module_adapter.unit_tracker import CallPart
-
-T = TypeVar("T", bound=Hashable)
 
 
 def sum_by_unit(sizes: Mapping[int, float], parts: Sequence[CallPart]) -> dict[str, float]:
@@ -118,7 +115,7 @@ def segment_indices(parts: Sequence[CallPart], count: int, stretches: Sequence[F
     return indices + [last.get(part.unit, len(stretches) - 1) for part in parts[count:]]
 
 
-def merge_sequences(routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
+def merge_sequences[T: Hashable](routes: Sequence[tuple[T, ...]]) -> tuple[T, ...]:
     """Return the longest sequence with the items it lacks inserted, each after its predecessor in its own sequence."""
     result = list(sorted(routes, key=len)[-1])
     known = set(result)

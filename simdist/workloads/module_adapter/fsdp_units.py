@@ -181,7 +181,7 @@ def _attach_operators(segments: Sequence[ForwardSegment], passes: Sequence[_Pass
             for totals, counter in ((forward, item.forward), (recomputed, item.backward)):
                 share = counter._sum_operators([part]).scale(1 / len(passes))
                 totals[index] = add_operators([totals[index], share]) or share
-    return tuple(map(_add_backward, segments, forward, recomputed))
+    return tuple(map(_add_backward, segments, forward, recomputed, strict=True))
 
 
 def _add_backward(segment: ForwardSegment, forward: PassOperators, recomputed: PassOperators) -> ForwardSegment:

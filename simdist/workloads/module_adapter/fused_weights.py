@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Annotated, TypeAlias
+from typing import Annotated, Self, TypeAlias
 
 from pydantic import Field, model_validator
-from typing_extensions import Self
 
 from simdist.errors import InputError
 from simdist.program.weight_layout import Fusion, WeightLayout

@@ -153,7 +153,7 @@ def unit_names(module: nn.Module, patterns: tuple[str, ...] | None) -> list[str]
 
 def _matches(name: str, pattern: str) -> bool:
     parts, pattern_parts = name.split("."), pattern.split(".")
-    return len(parts) == len(pattern_parts) and all(map(fnmatchcase, parts, pattern_parts))
+    return len(parts) == len(pattern_parts) and all(map(fnmatchcase, parts, pattern_parts, strict=True))
 
 
 def _default_units(module: nn.Module) -> Iterator[str]:

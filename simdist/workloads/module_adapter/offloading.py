@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import ContextVar
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
@@ -29,8 +29,6 @@ from simdist.workloads.paging import make_placeholder
 from simdist.workloads.user_objects.object_graph import ObjectGraph
 from simdist.workloads.user_objects.object_state import is_dense
 from simdist.workloads.workload import Task
-
-T = TypeVar("T")
 
 #: Keeps transformers' threads from reading all weights ahead.
 _SEQUENTIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -101,7 +99,7 @@ def _describe_failure(error: BaseException) -> str:
     return " at ".join(text.strip().partition("\n")[0] for text in (message, location) if text)
 
 
-def build_once(
+def build_once[T](
     key: str, build: Callable[[], tuple[T, Params | None]], before_load: Callable[[], object]
 ) -> tuple[T, Params | None]:
     """Return ``build()``, which ends with :func:`prepare_module`. See :meth:`.ModelStore.load_or_build`."""

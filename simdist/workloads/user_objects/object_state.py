@@ -199,4 +199,4 @@ def _set_array(x: np.ndarray[Any, Any], values: np.ndarray[Any, Any]) -> None:
 
 def _are_identical(one: list[Any], other: list[Any]) -> bool:
     """Return whether two lists hold the same objects in the same order."""
-    return len(one) == len(other) and all(map(is_, one, other))
+    return len(one) == len(other) and all(map(is_, one, other, strict=True))

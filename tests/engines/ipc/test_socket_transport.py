@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from typing import TypeVar
 from unittest.mock import Mock
 
 import pytest
@@ -36,10 +35,9 @@ from simdist.ray.engine import BlockActor, StackingMode
 from tests.engines.asked import Asked, wired
 
 HERE = "127.0.0.1"
-T = TypeVar("T")
 
 
-def at_once(count: int, act: Callable[[int], T]) -> list[T]:
+def at_once[T](count: int, act: Callable[[int], T]) -> list[T]:
     """Call ``act(0)``, ``act(1)``, ... side by side, as processes would."""
     with ThreadPoolExecutor(count) as pool:
         return [future.result(timeout=100) for future in [pool.submit(act, index) for index in range(count)]]

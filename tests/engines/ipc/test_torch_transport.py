@@ -136,19 +136,3 @@ def test_nccl_accepts_our_arguments_and_lacks_only_a_gpu(warm_python, tmp_path):
     errors = warm_python.run("-c", CREATE_NCCL, cwd=tmp_path).stderr
     assert "TypeError" not in errors
     assert re.search(r"no GPUs found|NVIDIA driver|CUDA driver|No CUDA GPUs", errors), errors
-
-
-def test_torch_2_6_gets_the_store_that_takes_a_socket(monkeypatch):
-    create = torch.distributed.TCPStore
-    servers = []
-
-    def record(*args, **options):
-        servers.extend([options["use_libuv"]] if "master_listen_fd" in options else [])
-        return create(*args, **options)
-
-    monkeypatch.setattr(torch.distributed, "TCPStore", record)
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.6.0"))
-    monkeypatch.delattr(torch._C._distributed_c10d.Backend, "supports_coalescing")
-    with connect(2) as blocks:
-        assert [block._batched for block in blocks] == [False, False]
-    assert servers == [False]
