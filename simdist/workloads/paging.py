@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import saved_tensors_hooks
 from torch.utils._pytree import tree_leaves
 
 from simdist.errors import ProgramError, SimdistError
 from simdist.machine.out_of_memory import is_out_of_memory
 from simdist.program.objective import Params
+from simdist.program.saved_tensors import hook_saved_tensors
 from simdist.user_frames import describe_error
 
 #: The ``streaming_obstacle`` of a module that has had no streamed trial passes.
@@ -131,7 +131,7 @@ class Pager:
                 context.callback(delattr, param, "pager")
                 context.callback(setattr, param, "__class__", nn.Parameter)
             context.callback(self.retain, ())
-            context.enter_context(saved_tensors_hooks(self._pack, self._unpack))
+            context.enter_context(hook_saved_tensors(self._pack, self._unpack))
             # On a GPU, backward would otherwise wait for parameters in a thread that all passes share.
             context.enter_context(torch.autograd.set_multithreading_enabled(False))
             yield

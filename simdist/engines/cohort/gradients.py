@@ -33,6 +33,7 @@ from simdist.engines.forward_backward import (
 from simdist.errors import RunError
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, Objective, Params
+from simdist.program.saved_tensors import hook_saved_tensors
 
 #: Activation budget in bytes for one concatenated backward pass. Matmuls reach full speed well below it.
 CONCAT_BYTES = 128 * 2**20
@@ -73,7 +74,7 @@ class ChunkSizer:
                 return x
 
             # Keep the loss alive until counting is done, so that no storage address is reused.
-            with objective.around(micro.draw), torch.autograd.graph.saved_tensors_hooks(note, lambda x: x):
+            with objective.around(micro.draw), hook_saved_tensors(note):
                 value = objective.run(leaves, {}, micro)
             self._kept[signature] = sum(saved.values())
             del value

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import saved_tensors_hooks
 
 from simdist.compute_types import (
     ATTENTION_BACKWARD,
@@ -17,6 +16,7 @@ from simdist.compute_types import (
     RecomputeFractions,
     derive_backward,
 )
+from simdist.program.saved_tensors import hook_saved_tensors
 from simdist.workloads.flops.counter import FlopCounter
 from simdist.workloads.flops.grad_readiness import Completions
 from simdist.workloads.workload import InOrder, ParamSpec, Unit
@@ -76,7 +76,7 @@ def cost_of(
         done = forward.flops, sum(forward.spared.values())
         return x
 
-    with FlopCounter() as forward, saved_tensors_hooks(note, lambda x: x):
+    with FlopCounter() as forward, hook_saved_tensors(note):
         y = function(params, x)
     backward = FlopCounter(again=True)
     completed = Completions(params, backward)

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import saved_tensors_hooks
 
 from simdist.compute_types import PassOperators, add_operators, derive_backward
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import EagerDispatchMode
+from simdist.program.saved_tensors import hook_saved_tensors
 from simdist.workloads.flops import Completions, FlopCounter, again, storage_of, tensors_in, unknown_work
 from simdist.workloads.flops.zero_flop_ops import is_view
 from simdist.workloads.module_adapter.execution_order import (
@@ -216,7 +216,7 @@ def _measure_pass(
 
     with tracker.track():
         try:
-            with forward, saved_tensors_hooks(note, lambda x: x) if saves else nullcontext():
+            with forward, hook_saved_tensors(note) if saves else nullcontext():
                 value = loss()
         except RuntimeError as error:
             if not saves or "saved tensor hooks" not in str(error):
