@@ -26,6 +26,7 @@ import torch  # noqa: E402
 import typer.main  # noqa: E402
 from hypothesis import settings  # noqa: E402
 
+from simdist.machine.gc_control import freeze_objects  # noqa: E402
 from simdist.ray.embedded import stop_embedded, stop_instance  # noqa: E402
 from tests.files.offline_stores import register_offline_stores  # noqa: E402
 from tests.sampling import defer_external_cases, find_redundant_cases, mark_unsampled_as_slow  # noqa: E402
@@ -59,7 +60,7 @@ def pytest_collection() -> Iterator[None]:
     try:
         return (yield)
     finally:
-        gc.freeze()
+        freeze_objects()
         gc.set_threshold(10_000, 10, 30)  # the default spends a twentieth of the time in collections
         gc.enable()
 

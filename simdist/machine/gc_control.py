@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 from collections.abc import Iterator
@@ -27,6 +28,18 @@ def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
         gc.set_threshold(young, middle, old)
 
 
+def freeze_objects() -> None:
+    """Exempt all current objects from garbage collection."""
+    gc.freeze()
+    atexit.register(_release_triton)
+
+
+def _release_triton() -> None:
+    # Triton, which CUDA builds of torch import, prints a page about leaks unless its types are collected at exit.
+    if "triton" in sys.modules:
+        gc.unfreeze()
+
+
 @contextmanager
 def freeze_imports() -> Iterator[None]:
     """Pause garbage collection in a ``with`` block that imports modules, then exempt all objects with ``gc.freeze``.
@@ -40,7 +53,7 @@ def freeze_imports() -> Iterator[None]:
     try:
         yield
         if len(sys.modules) > modules:
-            gc.freeze()
+            freeze_objects()
     finally:
         if enabled:
             gc.enable()
