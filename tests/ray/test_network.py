@@ -172,7 +172,8 @@ def test_blocked_ports_are_reported_and_the_wait_is_interruptible(cluster: list[
     running.send_signal(signal.SIGTERM)
     news = running.communicate(timeout=100)[0]
     assert running.returncode == 130, news
-    assert news.strip() == "Interrupted"
+    # A busy machine also says that it is still waiting.
+    assert [line for line in news.strip().splitlines() if "waiting for Ray" not in line] == ["Interrupted"]
 
 
 @pytest.mark.exhaustive
