@@ -38,7 +38,7 @@ from simdist.storage.operation_log import ProgramFile, read_program
 from simdist.storage.output_folder import detect_folder_kind, is_vacant, keep_job_results, lock_folder
 from simdist.storage.recorder import Recorder
 from simdist.storage.schemas import Environment, read_json, read_summary, read_yaml
-from simdist.workloads.data.python_sources import STDLIB_VARIABLE
+from simdist.workloads.data.python_sources import describe_expected_data
 
 
 def resume(
@@ -176,12 +176,9 @@ def _compare_data(folder: Path, host: JobHost, environment: Mapping[str, Any]) -
     if recorded != current:
         written = (folder / "environment.json").stat().st_mtime
         if (note := host.call(_explain_old_hash, written, environment)) is None:
-            expected = "the same files"
-            if getattr(host.scenario.workload, "corpus", None) == "stdlib":
-                expected = f"{STDLIB_VARIABLE} to name the standard library of the Python that started it"
             raise InputError(
                 f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
-                f"{current[:16]}); expected {expected}, or a new run"
+                f"{current[:16]}); expected {describe_expected_data(host.scenario.workload)}, or a new run"
             )
         host.add_notes(note)
         environment = {**environment, "data_sha256": current, "original_data_sha256": recorded}

@@ -16,6 +16,7 @@ from simdist.reports.compare.comparison import compare
 from simdist.reports.page.headline import state_conclusion
 from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
 from simdist.timing.overlap import Dataflow
+from simdist.workloads.data.corpus import load_corpus
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,
@@ -213,6 +214,9 @@ def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, re
 @since_ninth_release
 @pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
+    # These runs read the standard library of Python 3.11, which need not be installed. Their times do not depend on it.
+    for file in Path("buckets").glob("rank=*/environment.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"data_sha256": load_corpus("stdlib").sha256}))
     before = snapshot("buckets", "rank=*/**/*")
     cli(COMMANDS["buckets"])
     assert snapshot("buckets", "rank=*/**/*") == before

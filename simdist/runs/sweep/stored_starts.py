@@ -22,6 +22,7 @@ from simdist.storage.numerics import NUMERICS_REVISION
 from simdist.storage.output_folder import is_vacant
 from simdist.storage.schemas import Environment, read_json
 from simdist.workloads.config_snapshots import list_differences
+from simdist.workloads.data.python_sources import describe_expected_data
 
 
 def check_stored_starts(out: Path, scenarios: Mapping[str, Scenario], finished: Collection[str]) -> None:
@@ -81,7 +82,7 @@ def _compare_start(environment: Mapping[str, Any], written: float, trains: bool,
     task = build_task(scenario, hosts_workers=False)
     is_same = task.data_hash == environment["data_sha256"]
     if not is_same and explain_old_hash(written, scenario.to_dict()["workload"], task, environment) is None:
-        return "data has changed since the run started; expected the same files"
+        return f"data has changed since the run started; expected {describe_expected_data(scenario.workload)}"
     stored = StartState.from_environment(environment)
     if stored is None or environment["numerics_revision"] != NUMERICS_REVISION:  # see warn_of_reuse
         return ""

@@ -42,6 +42,13 @@ def read_stdlib_files() -> dict[str, bytes]:
     return _sources(root, _NOT_STDLIB, "_sysconfigdata", STDLIB_BYTES)
 
 
+def describe_expected_data(workload: object) -> str:
+    """Return what a stored run of ``workload`` needs if its data has changed, as the words after "expected"."""
+    if getattr(workload, "corpus", None) == "stdlib":
+        return f"{STDLIB_VARIABLE} to name the standard library of the Python that started it"
+    return "the same files"
+
+
 def read_torch_files() -> dict[str, bytes]:
     """Return the Python sources of the installed PyTorch by file name. All builds of one version have the same."""
     # version.py differs between builds.
