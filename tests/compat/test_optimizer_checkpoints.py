@@ -13,6 +13,26 @@ from tests.compat.make_pickles import CASES, train
 from tests.optim.torchrun import run_torchrun
 
 RELEASES = ["f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c"]
+#: Runs a fixture's script. torch 2.16 cannot compute with the device meshes that torch 2.13 pickled, so the model's
+#: shards are moved to its own mesh. The optimizer gets its state as it was stored.
+ON_OWN_MESH = """
+import runpy
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+load = nn.Module.load_state_dict
+
+def load_on_own_mesh(model, state_dict, *args, **options):
+    state = dict(state_dict)
+    for name, own in model.state_dict().items():
+        if isinstance(state.get(name), DTensor):
+            layout = {{"shape": own.shape, "stride": own.stride()}}
+            state[name] = DTensor.from_local(state[name].to_local(), own.device_mesh, own.placements, **layout)
+    return load(model, state, *args, **options)
+
+nn.Module.load_state_dict = load_on_own_mesh
+runpy.run_path({script!r}, run_name="__main__")
+"""
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -35,7 +55,8 @@ def test_a_pickled_rule_gets_the_former_values_of_added_keys():
 def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_path):
     script = locate_fixtures(release) / "optimizer_checkpoints.py"
     folder = shutil.copytree(script.with_suffix(""), tmp_path / "checkpoints")
-    run_torchrun(ranks, str(script), "resume", folder)
+    (tmp_path / "resume.py").write_text(ON_OWN_MESH.format(script=str(script)))
+    run_torchrun(ranks, str(tmp_path / "resume.py"), "resume", folder)
     for name, (_, forms) in load_file(script).CASES[ranks].items():
         expected = json.loads((folder / name / "expected.json").read_text())
         resumed = json.loads((folder / name / "resumed.json").read_text())
