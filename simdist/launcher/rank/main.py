@@ -78,6 +78,7 @@ def run_rank(spec: ScriptSpec, rank: int, connection: Connection, arena: Arena, 
     finally:
         # Like any other object, one of the script's that only torch's modules refer to must be finalized.
         gc.unfreeze()
+        _finalize_script_first()
     run_exit_handlers()
     process.finish(None)
     return 0
@@ -229,6 +230,15 @@ def run_script(spec: ScriptSpec) -> None:
         loader = SourceFileLoader("__main__", path)
         vars(main).update(__file__=path, __cached__=None, __loader__=loader)
         exec(compile(loader.get_data(path), path, "exec", dont_inherit=True), vars(main))
+
+
+def _finalize_script_first() -> None:
+    """Have Python release the script's globals one by one at exit, before those of the libraries that they need.
+
+    It does so for the modules that are still in use, the latest first. It collects the globals of any other module all
+    at once, and an open gzip file then loses its end.
+    """
+    vars(sys)["_simdist_script"] = sys.modules["__main__"] = sys.modules.pop("__main__")
 
 
 def run_exit_handlers() -> None:
