@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from simdist.launcher.rank.operator_bytes import count_bytes, list_tensors
 from simdist.launcher.rank.operator_counter import count_fused_kernel, hide_traffic, is_traffic_counted, open_library
@@ -34,8 +35,22 @@ def fuse_operators(function: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
+def _apply_formula(op: Any, *args: Any) -> Any:
+    return op._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args)
+
+
+def _normalize(input: Tensor, shape: Any, weight: Tensor | None = None, eps: float | None = None) -> Any:
+    # The view casts the formula's float32 gradient to the weight's dtype, as a GPU returns it. FSDP2 would keep either.
+    weight = None if weight is None else weight.view_as(weight)
+    return _apply_formula(torch.ops.aten.rms_norm.default, input, shape, weight, eps)
+
+
 def fuse_layers() -> None:
     """Count dropout and RMSNorm as one kernel each. Their values stay those of torch's own formulas."""
-    for op in (torch.ops.aten.dropout.default, torch.ops.aten.rms_norm.default):
-        formula = functools.partial(op._op_dk, torch._C.DispatchKey.CompositeImplicitAutograd)
+    dropout = torch.ops.aten.dropout.default
+    formulas: dict[Any, Callable[..., Any]] = {
+        dropout: functools.partial(_apply_formula, dropout),
+        torch.ops.aten.rms_norm.default: _normalize,
+    }
+    for op, formula in formulas.items():
         open_library("aten").impl(op, fuse_operators(formula), "AutogradCPU")
