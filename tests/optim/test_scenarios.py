@@ -146,7 +146,7 @@ def test_a_split_that_changes_no_update_is_accepted(name, pattern):
     ],
 )
 def test_a_cast_is_named_only_if_fsdp_sends_another_dtype(monkeypatch, param_dtype, reduce_dtype, named):
-    group = SimpleNamespace(mp_policy=MixedPrecisionPolicy(param_dtype, reduce_dtype))
+    group = SimpleNamespace(fsdp_params=[SimpleNamespace(mp_policy=MixedPrecisionPolicy(param_dtype, reduce_dtype))])
     monkeypatch.setattr(uncarried_settings, "list_fsdp_groups", lambda _: [group])
     settings = {"wire.params": "bf16", "wire.grads": "fp32", "mesh.shards": 2}
     with warnings.catch_warnings(record=True) as caught:
