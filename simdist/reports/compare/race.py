@@ -197,6 +197,14 @@ class Race:
             if len(points) > 1 and rough:
                 yield float(self.grid[at]), {ranking.names[index] for index in rough}
 
+    def list_rough_crossovers(self) -> Iterator[tuple[float, set[str]]]:
+        """Yield the crossovers that the interpolation may misplace within a wide interval, like :meth:`list_doubts`."""
+        for crossover in self.crossovers:
+            ranking = self.select({crossover.below, crossover.above}).rank([crossover.rate])
+            is_rough = (ranking.values - ranking.least)[:, 0] > ranking.margins[0, 1] / 10
+            if is_rough.any():
+                yield crossover.rate, {ranking.names[index] for index in np.flatnonzero(is_rough)}
+
 
 def _is_interval(crossover: Crossover, before: FastestRange, after: FastestRange) -> bool:
     """Return whether only a brief tie around a crossover lies between two winners' ranges."""

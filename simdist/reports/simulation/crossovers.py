@@ -54,3 +54,4 @@ def _list_range_doubts(comparison: Comparison) -> Iterator[tuple[float, set[str]
 def _list_duel_doubts(comparison: Comparison) -> Iterator[tuple[float, set[str]]]:
     for duel in list_duels(comparison.race, choose_reference_method(comparison)):
         yield from duel.list_doubts()
+        yield from duel.list_rough_crossovers()

@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -112,3 +113,18 @@ def test_a_doubt_is_where_the_interpolation_decides():
 )
 def test_a_crossover_has_the_digits_that_its_interval_supports(crossover, text):
     assert crossover.text == text
+
+
+def test_a_crossover_on_a_bent_curve_is_simulated_until_its_place_is_known():
+    def build(rates):
+        race = build_race({"flat": (3, 0), "bent": (0, 0)}, 0.1, rates)
+        return replace(race, curves={**race.curves, "bent": {rate: max(1, 3e7 / rate) for rate in rates}})
+
+    rates = [1e6, 1e8, 1e10]
+    [crossover] = build(rates).crossovers
+    assert crossover.rate > 1.2e7
+    assert [*build(rates).list_rough_crossovers()] == [(crossover.rate, {"bent"})]
+    for _ in range(4):
+        rates = sorted({*rates, *(rate for rate, _ in build(rates).list_rough_crossovers())})
+    assert [*build(rates).list_rough_crossovers()] == []
+    assert build(rates).crossovers[0].rate == pytest.approx(1e7, rel=0.01)
