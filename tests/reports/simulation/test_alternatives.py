@@ -86,8 +86,8 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
             {"overlap.policy": "fsdp", "network.latency": "20ms", "compute.scale": 2},
             {
                 "without overlap": {"overlap.policy": "none"},
-                "with 9% less compute time": {"compute.scale": 1.82},
-                "with 7% more compute time": {"compute.scale": 2.14},
+                "with 8% less compute time": {"compute.scale": 1.84},
+                "with 8% more compute time": {"compute.scale": 2.16},
             },
         ),
     ],
@@ -117,9 +117,9 @@ def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     simdist.retime(tmp_path, grid)
     comparison = build_comparison([tmp_path], retime=grid, explained=True)
     assert not any(run.changes for run in comparison.runs)
-    assert comparison.alternatives[0].name.startswith("with overlap.policy=dataflow")
-    # The grid has eight buckets, and the report's own alternative has the best number.
-    assert [one.name for one in comparison.alternatives[1:] if "overlap" in one.name] == ["with overlap"]
+    # The requested point replaces the report's own alternative without overlap.
+    assert comparison.alternatives[0].name == "with overlap.policy=none"
+    assert [one.name for one in comparison.alternatives[1:] if "overlap" in one.name] == []
     grid = {"overlap": [{"policy": "dataflow", "buckets": "auto"}, {"policy": "none"}]}
     simdist.retime(tmp_path, grid)
     alternatives = build_comparison([tmp_path], retime=grid, explained=True).alternatives

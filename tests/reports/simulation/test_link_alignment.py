@@ -20,7 +20,7 @@ SMALL_DDP = DDP(bucket=4096, first_bucket=4096)
         ((FSDP(prefetch=0), FSDP()), (2, 2), FSDP(), "fsdp, overlap.prefetch=1;"),
         ((FSDP(), FSDP(prefetch=2)), (2, 2), FSDP(prefetch=2), "fsdp, overlap.prefetch=2;"),
         ((FSDP(), Dataflow(buckets=4)), (2, 2), Dataflow(buckets=4), "dataflow, overlap.buckets=4;"),
-        ((NoOverlap(), Dataflow(buckets="auto")), (2, 2), Dataflow(buckets="auto"), "dataflow, overlap.buckets=auto;"),
+        ((NoOverlap(), Dataflow()), (2, 2), Dataflow(), "dataflow;"),
         ((Dataflow(in_turn=False), Dataflow()), (2, 2), Dataflow(), "dataflow, overlap.in_turn=true;"),
         ((SMALL_DDP, FSDP()), (1, 1), FSDP(), "fsdp;"),
         ((SMALL_DDP, FSDP()), (1, 2), FSDP(), "fsdp;"),
