@@ -96,6 +96,7 @@ def same(retimed: Path, full: Path) -> None:
     for summary in (mine, theirs):
         for key in ("wall_seconds", "peak_rss_bytes"):
             summary.pop(key)
+        summary.setdefault("buckets", None)  # a retiming without automatic buckets hides the run's number
     assert mine == theirs
     if (retimed / "trace.json").exists():
         assert (retimed / "trace.json").read_bytes() == (full / "trace.json").read_bytes()
@@ -147,7 +148,9 @@ def test_another_bandwidth(folders: Folders, optimizer: str, network: dict[str, 
 @pytest.mark.parametrize("changes", CHANGES, ids=" ".join)
 def test_everything_that_decides_seconds(folders: Folders, changes: dict[str, Any]) -> None:
     compute = {"device": "custom", "peak_flops": 1e6, "mfu": 1.0, "speeds": UNEQUAL}
-    check(folders, scenario("orth_dion", ISLANDS, compute=compute), changes)
+    # A retiming keeps the run's kernels, whereas a new run on a GPU would choose others.
+    chosen = override(scenario("orth_dion", ISLANDS, compute=compute), {"optimizer.left_factor": "householder"})
+    check(folders, chosen, changes)
 
 
 @pytest.mark.slow
