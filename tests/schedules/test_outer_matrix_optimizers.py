@@ -13,7 +13,8 @@ from simdist.scenario.overrides import override
 
 BASE = {
     "steps": 40,
-    "workload": {"name": "byte_gpt", "width": 32, "depth": 1, "heads": 2, "context": 16, "batch": 8},
+    # The default text, and so each loss, depends on the version of Python.
+    "workload": {"name": "byte_gpt", "width": 32, "depth": 1, "heads": 2, "context": 16, "batch": 8, "corpus": "kjv"},
     "mesh": {"replicas": 2},
     "optimizer": {"name": "adamw", "lr": 0.01},
     "engine": {"name": "inline", "threads": 1},

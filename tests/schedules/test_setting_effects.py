@@ -107,10 +107,10 @@ def mark_case(index, case):
 
 
 @cache
-def build_baseline(name, shards, prerequisite):
+def build_baseline(name, shards, *prerequisites):
     """Return a schedule's shared case, shortened to one round and the first step of the next."""
     return override(
-        configure(name, steps=4, evaluation={}), dict(filter(None, [("mesh.shards", shards), prerequisite]))
+        configure(name, steps=4, evaluation={}), dict(filter(None, [("mesh.shards", shards), *prerequisites]))
     )
 
 
@@ -138,7 +138,9 @@ def test_every_section_is_changed_or_neutral():
 @pytest.mark.limit(50)
 @pytest.mark.parametrize(("name", "shards", "key"), [mark_case(*item) for item in enumerate(GRID)])
 def test_changed_setting_takes_effect_or_is_named(name, shards, key, measure, measure_baseline):
-    case = name, shards, PREREQUISITES.get((name, key))
+    # The default overlap sends so small a model in one bucket, and is itself a change from a policy without effect.
+    serial = ("overlap.policy", "none") if key in ("mesh.gradient_sync", "overlap.policy") else None
+    case = name, shards, PREREQUISITES.get((name, key)), serial
     baseline = build_baseline(*case)
     try:
         scenario = override(baseline, {key: (CHANGES | COMMON_CHANGES)[key]})

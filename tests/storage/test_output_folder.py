@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import fcntl
-import multiprocessing
 import os
-import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -96,22 +94,31 @@ def test_a_folder_has_one_writer(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+FORK_UNDER_LOCK = """
+import multiprocessing, signal, sys
+from pathlib import Path
+import pytest
+from simdist.errors import InputError
+from simdist.machine.locks import holds_lock
+from simdist.storage.output_folder import lock_folder
+
+folder = Path(sys.argv[1])
+context = multiprocessing.get_context("fork")
+started = context.Event()
+child = context.Process(target=lambda: (started.set(), signal.pause()), daemon=True)
+with lock_folder(folder):
+    child.start()
+    assert started.wait(60)
+    with pytest.raises(InputError, match="another process"), lock_folder(folder):
+        pass
+with lock_folder(folder):
+    assert holds_lock(folder)
+"""
+
+
 def test_a_fork_does_not_keep_the_lock(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("fork")
-    started = context.Event()
-    child = context.Process(target=lambda: (started.set(), signal.pause()))
-    try:
-        with lock_folder(tmp_path):
-            child.start()
-            assert started.wait(60)
-            with pytest.raises(InputError, match="another process"), lock_folder(tmp_path):
-                pass
-        with lock_folder(tmp_path):
-            assert holds_lock(tmp_path)
-    finally:
-        child.kill()
-        child.join()
+    """A new process forks, because a fork of this one can deadlock on what the threads of earlier tests hold."""
+    assert subprocess.run([sys.executable, "-c", FORK_UNDER_LOCK, tmp_path], check=False).returncode == 0
 
 
 def test_the_lock_is_a_flock_on_the_folder_as_in_every_release(tmp_path: Path) -> None:
