@@ -32,6 +32,7 @@ _LARGE_MODEL = 2**27
 _UNKNOWN_PERIOD_STEPS = 64
 _REASONS = {
     "network.collectives": "the run has no collectives",
+    "compute.contention": "the run has no collectives",
     "overlap.policy": "it overlaps the collectives of a training step with its passes, and there are none",
 }
 
@@ -62,6 +63,8 @@ def list_transfer_settings(scenario: Scenario) -> list[str]:
     # A library's handshake also delays messages.
     if changed and not scenario.lockstep and collectives_named(network.collectives).meets is None:
         chosen.append("network.collectives")
+    if scenario.compute.contention and not scenario.lockstep:
+        chosen.append("compute.contention")
     is_chosen = overlap.policy not in ("none", OVERLAP.default)
     if is_chosen and is_built_in(overlap) and not scenario.schedule.averages_exactly:
         chosen.append("overlap.policy")
@@ -130,7 +133,7 @@ def _probe(
             labels.add(label)
             used.add(f"wire.{wiring.select_kind(label)}")
             if collective:
-                used.add("network.collectives")
+                used |= {"network.collectives", "compute.contention"}
                 if label.purpose in overlapped:
                     used.add("overlap.policy")
             if used.issuperset(keys):
