@@ -81,10 +81,18 @@ def _referents(obj: Any) -> Iterator[Any]:
             yield from (*vars(obj).values(), *obj.__bases__)
     elif not isinstance(obj, (ModuleType, torch.Tensor, np.ndarray, str, bytes, int, float, type(None))):
         yield type(obj)
-        yield from getattr(obj, "__dict__", {}).values()
+        yield from (_read_stored(obj, "__dict__") or {}).values()
         for owner in type(obj).__mro__:
             slots = vars(owner).get("__slots__", ())
-            yield from (getattr(obj, name, None) for name in ([slots] if isinstance(slots, str) else slots))
+            yield from (_read_stored(obj, name) for name in ([slots] if isinstance(slots, str) else slots))
+
+
+def _read_stored(obj: Any, name: str) -> Any:
+    """Return an attribute or None, without calling ``__getattr__``, which may raise anything."""
+    try:
+        return object.__getattribute__(obj, name)
+    except AttributeError:
+        return None
 
 
 def _function_referents(function: FunctionType) -> Iterator[Any]:
