@@ -70,6 +70,16 @@ def _eigh(op: Operation) -> float:
     return _factorization(op, "A", lambda m, n: count_eigh(n, op.arguments.get("compute_v", True)))
 
 
+def _polar(op: Operation) -> float:
+    """Return the FLOPs of a polar decomposition by an SVD, with one matmul for each factor."""
+    return _factorization(op, "A", lambda m, n: count_svd(m, n, False, True) + 2.0 * (m + n) * n**2)
+
+
+def _matrix_square_root(op: Operation) -> float:
+    """Return the FLOPs of a symmetric matrix's square root by its eigenvectors, and a matmul of them."""
+    return _factorization(op, "self", lambda m, n: count_eigh(n, True) + 2.0 * n**3)
+
+
 def _least_squares(op: Operation) -> float:
     """Return the FLOPs of least squares: QR, then a product with Q and a triangular solve per right-hand side."""
     x, count, m, n = _matrix(op, "self")
@@ -128,6 +138,8 @@ LINALG_FORMULAS: dict[str, Formula] = {
     "_linalg_svd": _svd,
     "linalg_pinv": _pseudoinverse,
     "_linalg_eigh": _eigh,
+    "linalg_polar": _polar,
+    "linalg_matrix_sqrth": _matrix_square_root,
     "linalg_eig": partial(_square, name="self", cubes=25.0),
     "_linalg_eigvals": partial(_square, name="self", cubes=10.0),
     "linalg_eigvals": partial(_square, name="self", cubes=10.0),

@@ -91,7 +91,7 @@ _LOOKUPS = """
     max_pool3d_with_indices max_unpool2d max_unpool3d mkldnn_adaptive_avg_pool2d mkldnn_max_pool2d mkldnn_max_pool3d
     upsample_bicubic2d upsample_bilinear2d upsample_lanczos2d upsample_linear1d upsample_nearest1d
     upsample_nearest2d upsample_nearest3d upsample_nearest_exact1d upsample_nearest_exact2d upsample_nearest_exact3d
-    upsample_trilinear3d
+    upsample_inter_area2d upsample_trilinear3d
 """
 _FACTORIES_AND_RANDOM = """
     arange bartlett_window bernoulli binomial blackman_window cauchy cudnn_init_dropout_state empty empty_like
