@@ -170,7 +170,9 @@ def test_loss_of_joined_batches_is_the_mean_of_their_losses(task: Task) -> None:
     joined = tuple(torch.cat(parts) for parts in zip(*batches, strict=True))
     mean = torch.stack([task.loss(params, batch) for batch in batches]).mean()
     assert torch.isfinite(mean)
-    close(task.loss(params, joined), mean)
+    # transformers computes its loss in float32, whatever the model's dtype.
+    compare = close if mean.dtype == torch.float64 else torch.testing.assert_close
+    compare(task.loss(params, joined), mean)
 
 
 def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:

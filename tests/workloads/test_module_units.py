@@ -193,8 +193,8 @@ def test_a_unit_whose_parameters_are_all_in_units_within_gives_its_work_to_what_
 @given(data=st.data(), depth=st.integers(1, 4))
 def test_any_route_through_units_is_booked_call_by_call(data: st.DataObject, depth: int) -> None:
     """Any order, any repetition, any frozen layers: each unit has the sum of its calls, all of it is somebody's."""
-    route = data.draw(st.lists(st.integers(0, depth - 1), min_size=1, max_size=6), "route")
-    still = data.draw(st.sets(st.integers(0, depth - 1)), "frozen")
+    route = data.draw(st.lists(st.integers(0, depth - 1), min_size=1, max_size=6), label="route")
+    still = data.draw(st.sets(st.integers(0, depth - 1)), label="frozen")
     net = Net(lambda blocks, x: in_order([blocks[i] for i in route], x), depth)
     net.first.requires_grad_(False)
     for i in still:
