@@ -19,12 +19,14 @@ from simdist.runs.input_consistency import DriverInputs
 
 @pytest.mark.parametrize("was_sent", [False, True])
 def test_a_node_rejects_a_newer_file_of_a_module_only_if_it_imports_it(tmp_path, monkeypatch, request, was_sent):
+    # This process is both driver and node, so it must not remember files that earlier tests loaded and then edited.
+    input_consistency._hash_imported.cache_clear()
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     file = tmp_path / "edited_layers.py"
     file.write_text("SCALE = 1")
     importlib.import_module(file.stem)
-    request.addfinalizer(lambda: sys.modules.pop(file.stem))
+    request.addfinalizer(lambda: sys.modules.pop(file.stem, None))
     monkeypatch.setattr(runtime_env, "_was_uploaded", lambda: False)
     monkeypatch.setattr(input_consistency, "format_node_name", lambda: "the node")
     scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "sgd", "lr": 1})
