@@ -8,7 +8,7 @@ from simdist.settings import registry
 
 
 def test_user_files_are_listed_while_another_thread_imports(tmp_path, monkeypatch):
-    """Before Python 3.12, any allocation can start a collection, during which a tracker's thread may run."""
+    """The callback of a garbage collection stands for a tracker's thread, which may run between any two statements."""
     monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(tmp_path / "script.py")))
     expected = registry.find_loaded_files()
     added = []
