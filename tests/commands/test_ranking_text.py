@@ -11,6 +11,7 @@ from simdist.planner.crossover import Crossover
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.ranking import RankedMethod, Ranking
 from simdist.planner.site_selection import SitePlan, SubsetPlan, UnhelpfulSites
+from simdist.scenario.overrides import override
 from tests.planner.test_ranking_page import build
 
 SCENARIO = build("1Gbit/s,1ms")
@@ -174,3 +175,23 @@ def test_the_details_have_the_baseline_the_lead_and_the_crossover():
 def test_a_row_with_another_batch_states_it():
     rows = build_row("AdamW", 2), build_row("Muon", 3, batch=20)
     assert [text.name_row(row, rank(*rows)) for row in rows] == ["AdamW", "Muon (20 tokens)"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "slow_link_bytes", "grows"),
+    [
+        ({}, 1, False),
+        ({"accumulate": 2, "accumulate_sync": "every"}, 1, True),
+        ({"accumulate": 2, "accumulate_sync": "every"}, 0, False),
+        ({"accumulate": 2, "accumulate_sync": "every", "schedule": {"name": "diloco"}}, 1, False),
+        ({"mesh.replicas": 1, "mesh.shards": 2}, 1, True),
+        ({"mesh.replicas": 1, "mesh.shards": 2, "mesh.sharding": "optimizer"}, 1, False),
+    ],
+    ids=str,
+)
+def test_a_row_is_named_if_each_micro_batch_crosses_the_slow_links(changes, slow_link_bytes, grows):
+    row = build_row("Muon", 2)
+    row.plan.scenario = override(SCENARIO, changes)
+    row.plan.bottleneck_bytes_per_step = slow_link_bytes
+    expected = ["Slow-link bytes grow with the batch, because each micro-batch crosses: Muon"] * grows
+    assert text._describe_traffic(rank(row))[1:] == expected

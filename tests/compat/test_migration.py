@@ -104,6 +104,12 @@ def test_hand_written_and_current_settings_are_left_alone():
         (1, {"network.host_bandwidth": "3Mbit/s"}, {"network.host_bandwidth_shared": "3Mbit/s"}),
         (1, {"network.collectives": "nccl(bandwidth=1Gbit/s, gpu=a100)"}, {"network.collectives": "nccl(gpu=a100)"}),
         (7, {"network.collectives": "nccl", "compute.device": "l4"}, {"network.collectives": "nccl(gpu=h100)"}),
+        (7, {"network.collectives": "ring", "compute.device": "l4"}, {"network.collectives": "ring"}),
+        (
+            7,
+            {"network.collectives": "nccl(gpu=a100)", "compute.device": "l4"},
+            {"network.collectives": "nccl(gpu=a100)"},
+        ),
         (7, {"network.collectives": "nccl", "compute.device": "h200"}, {"network.collectives": "nccl"}),
         (1, {"optimizer": {"name": "normuon", "kernel": "svd"}}, {"optimizer.coefficients": "jordan"}),
         (

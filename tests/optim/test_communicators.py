@@ -1,6 +1,7 @@
 """The buckets of a job share few process groups, in the order and with the memory that a scenario assumes."""
 
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,7 +12,9 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import simdist
 from simdist.optim import build_optimizer, collectives
+from simdist.optim.backward_overlap import copy_groups
 from simdist.optim.buckets import assign_by_unit
+from simdist.optim.collectives import AxisGroups
 from simdist.planner.core import plan
 from simdist.scenario.loading import override
 from tests.optim.overlap_checks import Model
@@ -69,6 +72,14 @@ def test_a_plan_counts_the_groups_that_the_job_adds(mesh, settings, added):
     build_step(scenario, mesh)()
     assert len(dist.distributed_c10d._world.pg_map) - before == added
     assert plan(scenario).memory.reserved() == pytest.approx(added * 0.6e9, abs=1e7)
+
+
+def test_only_the_members_of_a_group_take_part_in_copying_it(mesh):
+    """The ranks of other groups copy their own at the same time, so a barrier of all ranks would mix them up."""
+    with patch.object(dist, "new_group", wraps=dist.new_group) as new_group:
+        copy_groups(AxisGroups({"replicas": mesh["replicate"].get_group()}), 2, torch.device("cpu"))
+    calls = [(call.args[0], call.kwargs["use_local_synchronization"]) for call in new_group.call_args_list]
+    assert calls == [([0, 2], True)] * 2
 
 
 def test_an_exchange_waits_for_the_previous_one_on_its_group(mesh, monkeypatch):

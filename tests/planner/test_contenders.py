@@ -227,6 +227,18 @@ def test_the_users_method_is_one_of_six_and_is_tuned_at_its_fraction_of_the_widt
     assert [study.tuning.grids(label) for label in ("AdamW", OWN_METHOD)] == [{}, {"optimizer.lr": [0.02, 0.04, 0.08]}]
 
 
+@pytest.mark.parametrize(
+    ("settings", "sites", "axes"),
+    [({}, 32, []), ({}, 64, ["replicas"]), ({"mesh.replicas": 1}, 64, ["shards"])],
+    ids=str,
+)
+def test_a_note_names_the_axis_that_the_toy_shortens(settings, sites, axes):
+    study = build_study(rank({"AdamW": 60.0, "Muon": 61.0}, settings, sites=sites, gpus=1))
+    assert study["scaled_from"]["notes"] == [
+        f"The toy has 32 {axis}, so only methods that average exactly can win with the plan's 64." for axis in axes
+    ]
+
+
 def test_a_study_needs_slow_links_and_a_method_that_fits():
     with pytest.raises(InputError, match="two sites"):
         build_study(rank(REFERENCES, sites=1))

@@ -64,6 +64,7 @@ USES = {
     "one input": ((1, 6), lambda x, w: x[..., :1] @ w, "transposed"),
     "first of two uses": ((6, 12), lambda x, w: x @ w @ w.T, "transposed"),
     "masked": ((6, 12), lambda x, w: x @ (2 * w), "transposed"),
+    "plus a product of parameters": ((12, 12), lambda x, w, b: x.repeat(1, 1, 2) @ (w + b @ b.T), "transposed"),
     "quantized": ((12, 6), lambda x, w: F.linear(x, Opaque.apply(torch.round, w)), "matrix"),
     "merged adapter": ((3, 6), lambda x, w, b: F.linear(x, b @ w), "matrix"),
     "transposed merged adapter": ((6, 3), lambda x, w, b: x @ (w @ b.T), "transposed"),

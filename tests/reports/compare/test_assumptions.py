@@ -18,6 +18,7 @@ from simdist.reports.page.experiment_summary import describe_experiment
 from simdist.reports.page.headline import state_conclusion
 from simdist.reports.page.html_report import _commands, build_report_data
 from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
+from simdist.reports.summary_tables.base import Table
 from simdist.storage.run_reader import read_run
 from simdist.studies.comparison import build_comparison
 from tests.reports.page.planned_runs import plan_run, retime_to_target
@@ -106,6 +107,21 @@ def test_set_changes_the_conclusion(tmp_path, monkeypatch, caller):
             app(["report", str(tmp_path), "--set", "network.latency=70ms", "--retime", "overlap.policy=fsdp"])
     [run] = built[0].runs
     assert (run.conditions["network"]["latency"], run.conditions["overlap"]["policy"]) == ("70ms", "fsdp")
+
+
+@pytest.mark.parametrize(
+    ("changes", "verbose", "is_printed"), [([], False, False), (["network.latency=1ms"], False, True), ([], True, True)]
+)
+def test_changed_settings_print_the_required_bandwidths(write_run, monkeypatch, changes, verbose, is_printed):
+    folder = write_run()
+    printed = []
+    needed = Table("bandwidth_needed", "Required bandwidths", ["method"], [])
+    monkeypatch.setattr(report_command, "load_utilization", lambda *_: None)
+    monkeypatch.setattr(report_command, "build_exported_tables", lambda *_: [needed])
+    monkeypatch.setattr(report_command, "write_report", lambda *_: folder)
+    monkeypatch.setattr(report_command, "_print_details", lambda tables, *_: printed.extend(tables))
+    report_command.report_command([folder], None, changes, verbose=verbose)
+    assert printed == [needed] * is_printed
 
 
 def test_a_run_at_the_former_default_mfu_has_the_others_retimed_alike(tmp_path):

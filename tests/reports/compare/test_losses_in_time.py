@@ -67,6 +67,15 @@ def test_all_runs_end_within_the_default_limit_on_the_fastest_link(comparison):
     assert limits[-2] < get_end(comparison, "AdamW", 1e7) <= limits[-1]
 
 
+@pytest.mark.parametrize("is_searched", [False, True])
+def test_only_listed_budgets_limit_the_time_to_the_shortest_run(comparison, is_searched):
+    ends = [get_end(comparison, label, 1e10) for label in ("AdamW", "Dion")]
+    for run in comparison.runs:
+        vars(run).update(budgets=(run,), final_budget=run if is_searched else None)
+    low, high = (max(ends), 1.05 * max(ends)) if is_searched else (0.9 * min(ends), min(ends))
+    assert low <= choose_time_limit(comparison) <= high
+
+
 def test_the_table_and_the_figure_mark_losses_from_the_middle_of_a_schedule(comparison):
     alone = {"AdamW": OneSiteTimes(4, 0.1 * np.arange(1, 201)), "Dion": OneSiteTimes(4, 0.01 * np.arange(1, 201))}
     comparison = replace(comparison, alone=alone, time_limit=5.0)

@@ -67,6 +67,8 @@ def test_a_range_that_is_too_narrow_for_a_name_shows_markers_if_they_fit(axes):
     shade_ranges(axes, [FastestRange(10**7.9, 10**8.1, ("Orth-Dion at a low rank",))], styles)
     [marker] = select(axes.lines, "first")
     assert (marker.get_xdata()[0], marker.get_color()) == (pytest.approx(0.5), styles["Orth-Dion at a low rank"].color)
+    assert marker.get_ydata()[0] > 1
+    assert not marker.get_clip_on(), "the axes would hide a marker above them"
     half = 10 ** (4 * MARKER_WIDTH / 2 * 0.9)
     shade_ranges(axes, [FastestRange(1e8 / half, 1e8 * half, ("Muon with many steps",))], styles)
     assert select(axes.lines, "first") == [marker]

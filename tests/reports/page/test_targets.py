@@ -11,7 +11,7 @@ from simdist.reports.compare.loss_metrics import time_to_loss
 from simdist.reports.compare.metric_targets import parse_target
 from simdist.reports.compare.one_site import OneSiteTimes
 from simdist.reports.compare.target_stops import MAX_GRID_STOPS, choose_target_stops
-from simdist.reports.page.explorer_data import describe_stop
+from simdist.reports.page.explorer_data import build_explorer_data, describe_stop
 from simdist.reports.page.headline import build_headline_table, state_conclusion
 
 ALONE = 0.1 * np.arange(1, 201)
@@ -69,3 +69,11 @@ def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case
             assert find_fastest(fresh, tables) == verdict.leaders[0]
             winners.add(verdict.leaders[0])
     assert winners >= {"A", "B", *(f"{label}, one site alone" for label in comparison.alone)}
+
+
+def test_the_page_compares_with_the_baseline_or_else_the_first_method(write_run, tmp_path):
+    write_run("runs/a", settings={"label": "A"})
+    write_run("runs/b", optimizer="dion", settings={"label": "B"})
+    comparison = compare([tmp_path / "runs"])
+    variants = [replace(comparison, baseline=baseline) for baseline in (comparison.shown[1], None)]
+    assert [build_explorer_data(one)["baseline"] for one in variants] == ["B", "A"]

@@ -138,6 +138,20 @@ def test_plans_with_equal_and_unequal_blocks_and_sites_match_the_full_simulation
     check_same_plan(draw_scenario(seed, staged=False))
 
 
+@pytest.mark.parametrize("policy", ["fsdp", "dataflow"])
+def test_omitted_micro_batches_lose_the_same_time_to_the_kernels_of_collectives(policy):
+    settings = DECODER | {
+        "workload.depth": 2,
+        "mesh": {"shards": 2},
+        "network": {"topology": "star", "bandwidth": 1e6},
+        "compute": {"device": "custom", "peak_flops": 1e6, "mfu": 1.0, "contention": 0.2},
+        "overlap": {"policy": policy},
+        "accumulate": 5,
+    }
+    (scenario,) = build_plan_scenarios("llama3.2-1b", settings, {}).values()
+    check_same_plan(scenario)
+
+
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_pipelines_match_the_full_simulation(seed):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simdist.communication.algorithms import Nccl, Ring
-from simdist.communication.descriptors import StepOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.network import RailOptimised, Star, Topology
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
@@ -70,6 +71,15 @@ def test_ddp_contention_matches_the_worked_example() -> None:
         "backward 2": (11, 15),
         "all_reduce 2": (15, 17),
     }
+
+
+def test_each_group_encodes_and_sends_its_own_payload() -> None:
+    """After a pass of 4 s, one group of replicas encodes for 1 s and sends for 2, and the other for 3 and 6."""
+    small = CollectiveOp("all_reduce", "replicas", "grad_reduce", "0", "int8", 2 * SECOND)
+    small = replace(small, encode=ComputeOp(1, 0, "encode", "0"))
+    large = replace(small, payload_bytes=6 * SECOND, encode=ComputeOp(3, 0, "encode", "0"))
+    step = ((ComputeOp(4, 0, "backward", "0"),), (replace(large, by_group=(small, large)),))
+    assert by_hand(step, NoOverlap(), (2, 2), 0.0, None).end[-1].tolist() == pytest.approx([7, 13, 7, 13])
 
 
 @pytest.mark.parametrize(("links", "lost"), [(SECOND / 2, 0.5), (SECOND, 0.5), (2 * SECOND, 0.25), (10 * SECOND, 0.05)])
