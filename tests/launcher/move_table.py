@@ -9,6 +9,7 @@ import json
 import pickle
 import sys
 import threading
+import warnings
 from pathlib import Path
 
 import torch
@@ -198,7 +199,9 @@ def observe(expression, gpu_name):
         names = {"GPU": gpu_name, "gpu": torch.ones(2, 2, device=gpu_name), "host": torch.ones(2, 2)}
         x = torch.ones(2, 2, device=source)
         try:
-            y = eval(expression, {**globals(), **names, "x": x, "copy": copy, "pickle": pickle, "F": F})
+            with warnings.catch_warnings():  # scripts still use these constructors
+                warnings.filterwarnings("ignore", r"The torch\.cuda\.\*DtypeTensor constructors")
+                y = eval(expression, {**globals(), **names, "x": x, "copy": copy, "pickle": pickle, "F": F})
         except Exception as error:  # the test of this row shows it
             results.append(repr(error))
             continue
