@@ -124,7 +124,9 @@ def test_a_checkpoint_over_units_runs_each_of_them_again(reentrant: bool, device
 def test_a_checkpoint_within_a_unit_is_the_units(reentrant: bool) -> None:
     class Inner(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
-            twice = lambda x: F.linear(F.linear(x, self.weight).tanh(), self.weight).tanh()  # noqa: E731
+            def twice(x):
+                return F.linear(F.linear(x, self.weight).tanh(), self.weight).tanh()
+
             return checkpoint(twice, x, use_reentrant=reentrant)
 
     net = Net(in_order)
