@@ -7,7 +7,9 @@ from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
+import torch
 from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy
 
 from simdist.codecs import Cast
 from simdist.codecs.config import get_cached_codec
@@ -153,13 +155,19 @@ def _compare_with_job(scenario: Scenario, optimizer: RuleOptimizerBase) -> list[
 
 def _compare_with_fsdp(scenario: Scenario, model: nn.Module) -> Iterator[tuple[str, Any, str]]:
     """Yield (key, value, reason) for the codecs of ``scenario`` that differ from the dtypes that FSDP2 sends."""
-    policies = [param.mp_policy for group in list_fsdp_groups(model) for param in group.fsdp_params]
+    params = [param for group in list_fsdp_groups(model) for param in group.fsdp_params]
     sent = {
-        "params": {one.param_dtype for one in policies},
-        "grads": {one.reduce_dtype or one.param_dtype for one in policies},
+        "params": {param.mp_policy.param_dtype for param in params},
+        "grads": {_get_reduce_dtype(param.mp_policy, param.sharded_param) for param in params},
     }
     for kind, dtypes in sent.items():
         if (codec := getattr(scenario.wire, kind)) is not None:
             wanted = getattr(get_cached_codec(codec), "dtype", None)
             if any((dtype or scenario.torch_dtype) != wanted for dtype in dtypes):
                 yield f"wire.{kind}", codec, "within a replica, FSDP2 sends the dtype of its MixedPrecisionPolicy"
+
+
+def _get_reduce_dtype(policy: MixedPrecisionPolicy, param: nn.Parameter) -> torch.dtype | None:
+    """Return the dtype in which the installed FSDP2 reduces the gradient of ``param``, or None for its own dtype."""
+    default = param.grad_dtype if torch.__version__ >= "2.15.0.dev0" else None
+    return policy.reduce_dtype or default or policy.param_dtype

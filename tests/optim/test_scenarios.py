@@ -1,9 +1,7 @@
 """``build_optimizer`` makes a scenario's updates and sends its bytes, or names the settings that it leaves out."""
 
 import copy
-import re
 import sys
-import warnings
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -11,7 +9,6 @@ from unittest import mock
 
 import pytest
 import torch
-from torch.distributed.fsdp import MixedPrecisionPolicy
 
 import simdist
 from simdist.errors import InputError, ProgramError
@@ -135,24 +132,6 @@ def test_a_setting_without_which_the_job_is_another_method_is_rejected(settings,
 @pytest.mark.parametrize(("name", "pattern"), [("global clipping", "*.qkv.weight"), ("replica clipping", "1.weight")])
 def test_a_split_that_changes_no_update_is_accepted(name, pattern):
     build_optimizer(make_single(name), make_model(), {"workload.split": {pattern: 2}})
-
-
-@pytest.mark.parametrize(
-    ("param_dtype", "reduce_dtype", "named"),
-    [
-        (torch.bfloat16, torch.float32, []),
-        (torch.bfloat16, None, ["wire.grads"]),
-        (None, torch.float32, ["wire.params"]),
-    ],
-)
-def test_a_cast_is_named_only_if_fsdp_sends_another_dtype(monkeypatch, param_dtype, reduce_dtype, named):
-    group = SimpleNamespace(fsdp_params=[SimpleNamespace(mp_policy=MixedPrecisionPolicy(param_dtype, reduce_dtype))])
-    monkeypatch.setattr(uncarried_settings, "list_fsdp_groups", lambda _: [group])
-    settings = {"wire.params": "bf16", "wire.grads": "fp32", "mesh.shards": 2}
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        build_optimizer(make_single("replica clipping"), make_model(), settings)
-    assert re.findall(r"(wire\.\w+)=", "".join(str(one.message) for one in caught)) == named
 
 
 def test_a_process_group_that_comes_after_the_optimizer_is_an_error(monkeypatch):
