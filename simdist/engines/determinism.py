@@ -46,8 +46,7 @@ def require_determinism(required: bool) -> ExitStack:
 def _disable_cudnn_tf32(restore: ExitStack) -> None:
     """Keep cuDNN from rounding its inputs to 10 mantissa bits, under torch's older switch and its current one."""
     cudnn: Any = torch.backends.cudnn
-    found = (getattr(cudnn, name, None) for name in ("conv", "rnn"))
-    operators: list[Any] = [one for one in found if hasattr(one, "fp32_precision")]  # since torch 2.9
+    operators = (cudnn.conv, cudnn.rnn)
     for operator in operators:
         restore.callback(setattr, operator, "fp32_precision", operator.fp32_precision)
     try:

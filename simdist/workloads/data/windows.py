@@ -84,7 +84,6 @@ class WindowSampler:
         return [(self._read_windows(held_out, starts[i::batches]),) for i in range(batches)]
 
     def _read_windows(self, tokens: Tensor, starts: Tensor) -> Tensor:
-        # Index with NumPy, because torch 2.6 cannot index uint16 and uint32 tensors.
         return self._to_tensor(tokens.numpy()[starts.numpy()[:, None] + self._window])
 
     def _to_tensor(self, windows: Tokens) -> Tensor:
