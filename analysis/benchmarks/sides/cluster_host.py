@@ -62,11 +62,14 @@ def run_ray_node(job: Namespace, host: int) -> Any:
     os.environ["HOME"] = job.folder
     os.environ["RAY_raylet_start_wait_time_s"] = str(START_SECONDS)  # noqa: SIM112 - Ray spells it so
     (folder / "ray_bootstrap_config.yaml").write_text("{}")  # Ray then queries no cloud metadata service
+    ray = str(Path(sys.executable).with_name("ray"))
     if host:
         wait_for(folder / "node-0", START_SECONDS)
+    else:  # The other hosts find the token in the home directory that they share.
+        subprocess.run([ray, "get-auth-token", "--generate"], stdout=subprocess.DEVNULL, check=True)
     role = ["--address", address] if host else ["--head", "--port", str(PORT), "--include-dashboard=false"]
     own = ["--node-ip-address", f"10.77.0.{host + 1}", "--num-cpus", str(job.cpus)]
-    command = [str(Path(sys.executable).with_name("ray")), "start", *role, *own, "--disable-usage-stats"]
+    command = [ray, "start", *role, *own, "--disable-usage-stats"]
     subprocess.run([*command, "--object-store-memory", str(2**27)], stdout=sys.stderr, check=True)
     (folder / f"node-{host}").touch()
     if host:
