@@ -10,7 +10,7 @@ For L blocks and a micro-batch of S tokens whose residual stream has A bytes, ea
 - ``tensor_backward``: ((4 + c) L + 2) A per micro-batch. c is 0 without activation checkpointing, 3 for ``full`` with
   sequence parallelism, and otherwise 2.
 - ``grad_reduce``: twice the gradients of the norms and routers that see only part of the activations. This
-  follows torch 2.13; torch 2.16 sums the norms' gradients differently.
+  follows torch 2.13; FSDP2 of torch 2.16 sums them in float32 where this uses the compute dtype.
 """
 
 from __future__ import annotations

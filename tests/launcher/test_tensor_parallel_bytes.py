@@ -32,8 +32,6 @@ def launched(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize(("shards", "sequence_parallel", "checkpointing"), LAYOUTS)
 def test_planned_bytes_equal_dtensors(launched, shards, sequence_parallel, checkpointing):
-    if shards > 1 and sequence_parallel and torch.__version__ >= "2.16":
-        pytest.skip("this FSDP2 sums the norms' gradients in float32, and plans follow earlier ones")
     scenario = {
         "steps": 1,
         "workload": {"name": "decoder", **SIZES},
@@ -50,5 +48,9 @@ def test_planned_bytes_equal_dtensors(launched, shards, sequence_parallel, check
     is_shards = real.purpose.isin(["param_gather", "grad_reduce"]) & (real.op != "all_reduce")
     real = real.assign(axis=is_shards.map({True: "shards", False: "tensor"}))
     sent = [ledger.groupby(["axis", "op"]).sent_bytes_total.sum().to_dict() for ledger in (planned, real)]
+    if shards > 1 and torch.__version__ >= "2.16":
+        # This FSDP2 sums the norms' gradients in float32. Plans follow earlier versions, which sum them in bfloat16.
+        norms = planned[(planned.axis == "tensor") & (planned.purpose == "grad_reduce")]
+        sent[0]["tensor", "all_reduce"] += norms.sent_bytes_total.sum()
     assert sent[0] == sent[1]
     assert sent[0]["tensor", "all_reduce"] > 0
