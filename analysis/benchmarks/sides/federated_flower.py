@@ -108,7 +108,11 @@ def main() -> None:
             server,
             client_app(str(given.folder)),
             num_supernodes=given.clients,
-            backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}, "init_args": {"num_cpus": 2}},
+            backend_config={
+                "client_resources": {"num_cpus": 1, "num_gpus": 0.0},
+                # Without an address, Ray would join the cluster that was last started on this machine.
+                "init_args": {"address": "local", "num_cpus": 2},
+            },
         )
     metrics = found["result"].train_metrics_clientapp
     losses = [float(metrics[number]["train_loss"]) for number in sorted(metrics)]
