@@ -24,6 +24,7 @@ RELEASES = (
     "11979342",
     "a037bfff",
     "9063c07c",
+    "13781ea2",
 )
 SCENARIO = {
     "name": "tiny",
@@ -63,7 +64,7 @@ STUDY = {
     "tuning": {"methods": {"Orth-Dion": {"optimizer.lr": [0.01, 0.02]}}, "seeds": [100], "trials": 2},
     "seeds": [0],
 }
-#: Muon reaches AdamW's final loss between its two budgets, so that its token multiplier is a value and not a bound.
+#: Up to 0.9.0, Muon reaches AdamW's final loss between its two budgets, so its token multiplier is not a bound.
 LADDER = {
     "base": {
         "steps": 8,
@@ -136,6 +137,7 @@ INPUTS = {
     "model.yaml": MODEL,
     "buckets.yaml": BUCKETS,
     "jobs.yaml": JOBS,
+    "budgets.yaml": {key: LADDER[key] for key in ("base", "methods", "budgets")},
 }
 #: Folders that keep a retiming, besides ``run``.
 RETIMED = ("imported", "imported_launch", "shapes", "extended")
@@ -147,6 +149,8 @@ BUCKET_RETIMINGS = ("--over=network.bandwidth=1Mbit/s,100Mbit/s", "--set=network
 #: The files of ``simdist measure``: from real jobs, and with ``--profile-only``.
 MEASURED_FILES = ("measured.yaml", "profile.yaml")
 SMALL_MODEL = "--set=workload.depth=2 --set=workload.vocabulary=512 --set=workload.context=256"
+#: The jobs simulate the default device, a GPU, but are measured on a CPU.
+ON_CPU = "--set=compute.device=cpu-core"
 COMMANDS = {
     "run": "run tiny.yaml --quiet --out=run",
     "events": "run events.yaml --quiet --out=events",
@@ -196,9 +200,9 @@ COMMANDS = {
     "measured": "measure jobs.yaml --out=measured.yaml",
     "profile": "measure jobs.yaml --profile-only --out=profile.yaml",
     "jobs": "sweep jobs.yaml --quiet --out=jobs",
-    "jobs_retiming": "retime jobs --network=measured.yaml",
-    "measured_plan": "plan jobs/Orth-Dion --network=measured.yaml --out=measured_plan",
-    "profile_plan": "plan jobs/AdamW --network=profile.yaml --out=profile_plan",
+    "jobs_retiming": f"retime jobs --network=measured.yaml {ON_CPU}",
+    "measured_plan": f"plan jobs/Orth-Dion --network=measured.yaml {ON_CPU} --out=measured_plan",
+    "profile_plan": f"plan jobs/AdamW --network=profile.yaml {ON_CPU} --out=profile_plan",
     # Plans save a steady period. In these two, a transfer or a message is in flight when the period begins.
     "delayed": "plan streaming_diloco.yaml --set=network.bandwidth=10Mbit/s --out=delayed",
     "unfilled": "plan pipeline.yaml --set=schedule.name=async_pipeline --out=unfilled",
@@ -206,6 +210,8 @@ COMMANDS = {
     "--set=network.workers_per_host=2 --out=secondary",
     "owners": "run tiny.yaml --quiet --set=mesh.shards=4 --set=network.collectives=gloo --out=owners",
     "scaling": "sweep tiny.yaml --quiet --global-batch=32 --over=mesh.replicas=1,2 --out=scaling",
+    "masked_launch": "launch --workers=2 --out=masked_launch train.py --hf_token made-up --model org/Model-3B-v0.1",
+    "budgets": "sweep budgets.yaml --quiet --out=budgets",
 }
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
 TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE, "trace.csv": TRACE}

@@ -2,16 +2,18 @@
 
     PYTHONPATH=build/release:. python tests/compat/make_interrupted.py build/fixtures/COMMIT [CASE ...]
 
-Without cases, this writes every one that the version supports, except ``CONTINUED_RUNS``. In the cases for the oldest
-formats, gradients have no noise except on text, so that losses do not depend on how a version draws batches.
+Run ``make_corpora.py`` first. Without cases, this writes every one that the version supports, except
+``CONTINUED_RUNS``. In the cases for the oldest formats, gradients have no noise except on text, so that losses do not
+depend on how a version draws batches.
 """
 
 import json
 import shutil
 import signal
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import pandas as pd
@@ -21,6 +23,7 @@ from simdist.errors import InputError
 from simdist.runs.runner import run
 from simdist.storage.recorder import Recorder
 from tests.compat.archives import locate_fixtures
+from tests.compat.make_corpora import CORPORA, VOCABULARY
 from tests.compat.make_folders import BUCKETS, LARGE, SCHEDULE_RUNS, anonymize
 
 INTERRUPT_AT = 3
@@ -153,7 +156,42 @@ LAYOUT_RUNS = {
     "layouts-fsdp": LAYOUTS | {"mesh": {"shards": 2}},
     "layouts-event": LAYOUTS | {"schedule": {"name": "gossip"}, "engine": {"lockstep": False}},
 }
+#: Its matmuls are too small for oneDNN, whose 16-bit results depend on the processor.
+DECODER = {"name": "decoder", "width": 8, "depth": 1, "heads": 2, "hidden": 8, "context": 4, "batch": 2} | {
+    "vocabulary": VOCABULARY,
+    "corpus": f"file:{CORPORA}/shards",
+}
+RAW_TOKENS = DECODER | {"corpus": f"file:{CORPORA}/raw", "format": "uint16"}
+TEXT_ROWS = {
+    "name": "transformers",
+    "model": "llama",
+    "config": {"hidden_size": 8, "intermediate_size": 4, "num_hidden_layers": 1, "initializer_range": 0.5}
+    | {"num_attention_heads": 2, "num_key_value_heads": 2, "vocab_size": VOCABULARY},
+    "tokenizer": f"./{CORPORA}/tokenizer",
+    "corpus": f"file:{CORPORA}/rows.jsonl",
+    "context": 4,
+    "batch": 2,
+}
+#: Runs whose losses show the order of the data, the validation set and the precision. Their inputs are in the archive.
+CORPUS_RUNS = {
+    "corpus-shards": {"workload": DECODER},
+    "corpus-raw": {"workload": RAW_TOKENS},
+    "corpus-partition": {"workload": RAW_TOKENS | {"partition": {"name": "file"}}},
+    "corpus-rows": {"workload": TEXT_ROWS},
+    **{
+        f"precision-{dtype}": {"workload": DECODER, "mesh": {"shards": 2}, "precision": {"param_dtype": dtype}}
+        for dtype in ("bfloat16", "float16")
+    },
+}
+#: What release 0.10.0 first stored: float32 averages of 16-bit weights, the whole base of SAM, and listed checkpoints.
+NEW_STATE_RUNS = {
+    "bfloat16-averages": {"dtype": "bfloat16", "optimizer": {"name": "adamw", "lr": 0.02, "weight_decay": 0.1}},
+    "sam": {"optimizer": {"name": "sam", "lr": 0.02, "base": {"name": "muon"}}},
+    "checkpoint-at": {"checkpoint": {"at": [2, 5]}},
+}
 CASES = {
+    **CORPUS_RUNS,
+    **NEW_STATE_RUNS,
     **LAYOUT_RUNS,
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -229,10 +267,10 @@ def interrupt_after(step):
 def write_case(folder, settings):
     """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``.
 
-    ``totals.json`` has that run's bytes and simulated time.
+    ``totals.json`` has that run's bytes and simulated time, and ``val_losses.json`` its validation losses by step.
     """
     scenario = simdist.Scenario.from_dict({**BASE, **settings})
-    losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
+    steps = pd.read_parquet(run(scenario, folder, False) / "steps.parquet")
     totals = json.loads((folder / "summary.json").read_text())
     if folder.name in UNSENT_PADDING_RUNS | UNPADDED_RUNS:
         clean_folder(folder)
@@ -240,17 +278,25 @@ def write_case(folder, settings):
     shutil.rmtree(folder)
     with interrupt_after(INTERRUPT_AT):
         run(scenario, folder, False)
-    (folder / "losses.json").write_text(json.dumps(losses) + "\n")
+    (folder / "losses.json").write_text(json.dumps(steps.train_loss.tolist()) + "\n")
+    if folder.name in CORPUS_RUNS:
+        (folder / "val_losses.json").write_text(json.dumps(steps.set_index("step").val_loss.dropna().to_dict()) + "\n")
     (folder / "totals.json").write_text(json.dumps({key: totals[key] for key in TOTALS}) + "\n")
     clean_folder(folder)
 
 
 def continue_case(folder, source):
-    """Resume a copy of an earlier release's interrupted run, and interrupt it again after one step."""
+    """Resume a copy of an earlier release's interrupted run, and interrupt it again after one step.
+
+    ``totals.json`` gets what this release reaches, because it times the earlier steps by its own model.
+    """
     release, _, name = source.partition("/")
     shutil.copytree(locate_fixtures(release) / "interrupted" / name, folder)
     with interrupt_after(INTERRUPT_AT + 1):
         simdist.resume(folder, progress=False)
+    with TemporaryDirectory() as scratch:
+        totals = simdist.resume(shutil.copytree(folder, Path(scratch, name)), progress=False).summary
+    (folder / "totals.json").write_text(json.dumps({key: totals[key] for key in TOTALS}) + "\n")
     clean_folder(folder)
 
 
@@ -260,7 +306,9 @@ def main(fixtures, *names):
             continue_case(Path(fixtures, "interrupted", name), CONTINUED_RUNS[name])
             continue
         try:
-            write_case(Path(fixtures, "interrupted", name), CASES[name])
+            folder = Path(fixtures, "interrupted", name).resolve()
+            with chdir(fixtures if name in CORPUS_RUNS else "."):
+                write_case(folder, CASES[name])
         except InputError as error:
             if names:
                 raise

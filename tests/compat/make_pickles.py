@@ -22,11 +22,11 @@ def train(model, optimizer, steps):
     return [x.detach().clone() for x in model.parameters()]
 
 
-def build_diloco(model):
+def build_diloco(model, **schedule):
     settings = {
         "workload": "teacher",
         "optimizer": {"name": "muon", "lr": 0.02},
-        "schedule": {"name": "diloco", "every": 2},
+        "schedule": {"name": "diloco", "every": 2} | schedule,
         "steps": 8,
     }
     return optim.build_optimizer(simdist.Scenario.from_dict(settings), model)[0]
@@ -40,6 +40,7 @@ CASES = {
 }
 if hasattr(optim, "build_optimizer"):
     CASES["diloco"] = build_diloco
+    CASES["streaming_diloco"] = lambda model: build_diloco(model, name="streaming_diloco", fragments=1, delay=1)
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")

@@ -17,10 +17,10 @@ from simdist.storage.run_reader import read_run
 from simdist.timing.lockstep_clock import LockstepClock
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
-from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, LAYOUT_RUNS
+from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, LAYOUT_RUNS, NEW_STATE_RUNS
 
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
-LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c")
+LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c", "13781ea2")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -37,6 +37,7 @@ CHECKPOINTED = [
         for release in LATER_RELEASES
         for name in ("orth_dion-fsdp", "demo-ddp", "sparseloco", "async_server")
     ),
+    *(f"13781ea2/{name}" for name in NEW_STATE_RUNS),
 ]
 
 
@@ -82,7 +83,7 @@ def test_resume_continues_from_saved_state(case, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Resumed under another numerics revision")
-@pytest.mark.parametrize("release", ["a037bfff", "9063c07c"])
+@pytest.mark.parametrize("release", LATER_RELEASES[5:])
 @pytest.mark.parametrize("name", ["buckets", "large", "continued-large"])
 def test_resume_reaches_the_released_bytes_and_time(name, release, tmp_path):
     run = simdist.resume(copy_run(f"{release}/{name}", tmp_path), progress=False)
@@ -124,9 +125,11 @@ def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, m
     assert steps.train_loss.tolist() == pytest.approx(read_json(run / "losses.json"), rel=1e-8)
 
 
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("release", LATER_RELEASES[6:])
 @pytest.mark.parametrize("name", LAYOUT_RUNS)
-def test_resume_keeps_the_layouts_of_the_weights(name, tmp_path):
-    run = copy_run(f"9063c07c/{name}", tmp_path)
+def test_resume_keeps_the_layouts_of_the_weights(name, release, tmp_path):
+    run = copy_run(f"{release}/{name}", tmp_path)
     assert (run / "checkpoints").exists()
     resume(run, {}, False)
     assert_original_losses(run)

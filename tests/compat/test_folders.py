@@ -14,6 +14,7 @@ from simdist.files.folder_format import FORMAT_VERSION
 from simdist.files.yaml_io import parse_yaml
 from simdist.reports.compare.comparison import compare
 from simdist.reports.page.headline import state_conclusion
+from simdist.scenario.overrides import override
 from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
 from simdist.timing.overlap import Dataflow
 from simdist.workloads.data.corpus import load_corpus
@@ -32,15 +33,15 @@ from tests.compat.make_folders import (
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = dict(zip(RELEASES, (1, 2, 3, 4, 5, 6, 7, 8, 9, 9), strict=True))
-FORMATS = dict(zip(RELEASES, (1, 2, 3, 3, 4, 5, 5, 6, 7, 7), strict=True))
+REVISIONS = dict(zip(RELEASES, (1, 2, 3, 4, 5, 6, 7, 8, 9, 9, 10), strict=True))
+FORMATS = dict(zip(RELEASES, (1, 2, 3, 3, 4, 5, 5, 6, 7, 7, 8), strict=True))
 CLUSTER_RUNS = ("zero", "sites_launch", "ranks/rank=2", "connections", "traced", "secondary", "owners", "large")
 #: These runs overlap collectives on GPUs, whose contention has another model since 0.9.0.
 FORMER_CONTENTION = ("connections", "dataflow", "uneven")
-LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
+LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch", "masked_launch")
 #: Other tests open these kinds for every release, so CI reports on them for fewer.
 REPORTED_FOR = dict.fromkeys(SCHEDULE_RUNS, ("57853e25",))
-REPORTED_FOR |= {"study": ("2592e72", "9063c07c"), "sweep": ("b096ffa", "02774dd4", "9063c07c"), "ranks": ("9063c07c",)}
+REPORTED_FOR |= {"study": ("2592e72", "13781ea2"), "sweep": ("b096ffa", "02774dd4", "13781ea2"), "ranks": ("13781ea2",)}
 REPORTED_FOR["buckets"] = ()  # its report takes ten seconds
 FOLDERS = [
     (release, path.name)
@@ -81,6 +82,8 @@ def expect_warning(release):
 
 def list_changed_defaults(release, kind="run"):
     """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
+    if FORMATS[release] >= 8:
+        return set()
     changed = {"evaluation.every"}
     if kind != "events":  # which trains with SGD and cannot overlap
         changed |= {"optimizer.auxiliary.lr", "optimizer.left_factor"}
@@ -203,6 +206,9 @@ def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, re
         assert_same_timing(folder, stored / folder)
     for run in simdist.load("buckets"):
         assert_same_timing(run.folder / "retimed/bandwidth=1Gbit-s", run.folder)
+        if FORMATS[release] >= 8:
+            assert run.scenario.overlap.buckets == "auto"
+            continue
         assert run.scenario.overlap.buckets == 8
         # Fewer buckets would be faster, so a retiming that chose their number would fail above.
         for buckets in (1, 7):
@@ -294,7 +300,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|9063c07c)"])
+@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|13781ea2)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_only_changed_defaults_are_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
@@ -317,7 +323,7 @@ def test_new_key_with_another_value_is_a_difference(cli, call, release):
 
 @pytest.mark.sample(1)
 @each_release
-@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "9063c07c"])
+@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "13781ea2"])
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_has_the_stored_settings_and_warns_of_other_numerics(cli, release, source):
     shutil.copy("run/scenario.yaml", "copy.yaml")
@@ -349,7 +355,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         assert len(simdist.load("sweep").methods) == 1
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:])
+@pytest.mark.parametrize("release", ["9063c07c"])
 @pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
 def test_a_repeated_sweep_gives_new_runs_the_stored_defaults_unless_they_are_given(cli, call):
     command = ["sweep", "tiny.yaml", "--out=sweep", "--over=seed=0,1,2"]
@@ -450,7 +456,8 @@ def test_new_ranking_has_the_rows_and_fields_of_a_saved_one(cli):
 def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
     stored = parse_yaml(Path(f"{kind}.yaml").read_text(), kind)["network"]
     cli(f"run tiny.yaml --quiet --network={kind}.yaml --out=new")
-    assert simdist.load("new").scenario.network == simdist.Scenario.from_dict(SCENARIO | {"network": stored}).network
+    expected = override(simdist.Scenario.from_dict(SCENARIO), {f"network.{key}": stored[key] for key in stored})
+    assert simdist.load("new").scenario.network == expected.network
     cli(COMMANDS[kind])  # overwrites only files that it recognizes as its own
     assert parse_yaml(Path(f"{kind}.yaml").read_text(), kind)["network"].keys() == stored.keys()
 

@@ -26,7 +26,8 @@ def assert_released_multipliers(comparison):
     """Compare with the multipliers that the release read from the ladder for its ranking."""
     released = read_ranking("multipliers")["real_size"]["multipliers"]
     assert comparison["multipliers"].keys() == released.keys() == LADDER["methods"].keys()
-    assert 0.25 < released["Muon"]["value"] < 1
+    # Since 0.10.0, Muon is past the target at its smaller budget, so that budget bounds the multiplier.
+    assert 0.25 < released["Muon"]["value"] < 1 or released["Muon"]["bound"] == "upper"
     for method, fields in released.items():
         for key, value in fields.items():
             assert comparison["multipliers"][method][key] == pytest.approx(value), (method, key)

@@ -10,14 +10,12 @@ import pytest
 from simdist.files.yaml_io import parse_yaml
 from tests.compat import test_folders
 from tests.compat.archives import locate_fixtures
-from tests.compat.make_folders import COMMANDS, JOBS
+from tests.compat.make_folders import COMMANDS, JOBS, ON_CPU
 from tests.compat.test_folders import since_ninth_release
 
 call = test_folders.call
 cli = test_folders.cli
 pytestmark = since_ninth_release
-#: The stored jobs simulate the default device, a GPU, and were measured on a CPU.
-ON_CPU = " --set=compute.device=cpu-core"
 
 
 def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
@@ -25,7 +23,7 @@ def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
     assert len(retimings) == len(JOBS["methods"])
     for folder in retimings:
         shutil.rmtree(folder)
-    cli(COMMANDS["jobs_retiming"] + ON_CPU)
+    cli(COMMANDS["jobs_retiming"])
     for folder in retimings:
         [new] = folder.parent.iterdir()
         stored = locate_fixtures(release) / "folders" / folder
@@ -40,8 +38,8 @@ def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
 def test_retiming_gives_the_step_that_the_file_predicts(cli, method):
     entry = parse_yaml(Path("measured.yaml").read_text(), "measured.yaml")["methods"][method]
     overrides = " ".join(f"--set={key}={value}" for key, value in entry["overrides"].items())
-    cli(f"run jobs/{method} --quiet {overrides} --out=new")
-    cli("retime new --network=measured.yaml" + ON_CPU)
+    cli(f"run jobs/{method} --quiet {overrides} {ON_CPU} --out=new")
+    cli(f"retime new --network=measured.yaml {ON_CPU}")
     [file] = Path("new/retimed").glob("*/summary.json")
     summary = json.loads(file.read_text())
     assert summary["simulated_seconds"] / summary["steps"] == pytest.approx(
@@ -53,7 +51,7 @@ def test_retiming_gives_the_step_that_the_file_predicts(cli, method):
 @pytest.mark.parametrize("kind", ["measured_plan", "profile_plan"])
 def test_new_and_saved_plans_with_the_file_have_the_released_times(cli, kind):
     stored = json.loads(Path(kind, "plan.json").read_text())
-    for command in (COMMANDS[kind].replace("--out=", "--out=new_") + ON_CPU, f"plan {kind}"):
+    for command in (COMMANDS[kind].replace("--out=", "--out=new_"), f"plan {kind}"):
         [plan] = cli(command)["plans"].values()
         for key in ("step_seconds", "compute_seconds", "exposed_comm_seconds", "busy_seconds"):
             assert plan[key] == pytest.approx(stored[key], rel=1e-9), key

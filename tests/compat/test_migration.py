@@ -28,7 +28,14 @@ from tests.compat.make_folders import RELEASES, SCENARIO
 from tests.compat.test_released_settings import RELEASED
 
 #: The fixtures store these relative to the working directory.
-PATH_KEYS = {"workload.model", "workload.corpus", "losses.file", "network.trace.path", "compute.profile"}
+PATH_KEYS = {
+    "workload.model",
+    "workload.corpus",
+    "workload.tokenizer",
+    "losses.file",
+    "network.trace.path",
+    "compute.profile",
+}
 RELEASE_BY_FORMAT = {1: "b096ffa", 2: "2592e72", 3: "02774dd4", 4: "f1ff3b83", 7: "9063c07c"}
 
 
@@ -80,7 +87,7 @@ def test_added_keys_have_the_values_that_the_release_assumed(kind, key, selector
         defaults |= {
             key: value for key, value in {"left_side": "columns", "bias_correction": True}.items() if key in defaults
         }
-        defaults |= {"trace_layouts": False}  # no release had this key
+        defaults |= {"trace_layouts": False, "matrices": "shard"}  # what the releases before 0.10.0 did
         assert settings[key].items() <= defaults.items(), name
 
 

@@ -93,7 +93,7 @@ def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(nam
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("release", ["a037bfff", "9063c07c"])
+@pytest.mark.parametrize("release", ["a037bfff", "9063c07c", "13781ea2"])
 @pytest.mark.parametrize("name", UNPADDED_RUNS)
 def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, release, tmp_path):
     manifest = next(locate_fixtures(release).glob(f"interrupted/{name}/checkpoints/*/manifest.json"))
@@ -144,7 +144,7 @@ def test_run_with_resume_continues_a_stored_job(tmp_path, call):
     assert status == 0, errors
 
 
-@pytest.mark.parametrize("case", [f"{RELEASE}/padded-hsdp", "9063c07c/continued-padded"])
+@pytest.mark.parametrize("case", [f"{RELEASE}/padded-hsdp", "9063c07c/continued-padded", "13781ea2/continued-padded"])
 def test_second_resume_keeps_the_padded_state(case, tmp_path):
     folder = copy_run(case, tmp_path)
     simdist.resume(folder, settings={"steps": 5, "checkpoint.every": None}, progress=False)

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 DOCUMENTED = set(re.findall(r"^### `([\w.]+)\.(\w+)`$", (ROOT / "docs/api.md").read_text("utf-8"), re.MULTILINE))
 
 #: What has gone since the latest release. The changelog has the upgrade step of each.
-REMOVED = {"check_mesh", "deprecated_keys", "fit", "ideal_owners", "judged", "lockstep", "saved_if_changed"}
+REMOVED = set()
 
 
 def is_compatible(old, new):

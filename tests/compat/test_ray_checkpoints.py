@@ -6,7 +6,7 @@ import simdist
 from tests.compat.test_checkpoints import copy_run, read_files, read_json
 
 CHECKPOINT = "checkpoints/step-00000005"
-FORMATS = {"916efbae": 5, "d2bd25c4": 5, "11979342": 5, "a037bfff": 6, "9063c07c": 6}
+FORMATS = {"916efbae": 5, "d2bd25c4": 5, "11979342": 5, "a037bfff": 6, "9063c07c": 6, "13781ea2": 6}
 
 # These tests show that the later numerics revisions keep the results of this run.
 pytestmark = [

@@ -18,18 +18,8 @@ from tests.compat.make_folders import RELEASES
 from tests.compat.settings_snapshot import REQUIRED, take_snapshot
 
 RELEASED = json.loads((locate_fixtures(RELEASES[-1]) / "settings.json").read_text())
-REMOVED_KEYS = {"fit", "ideal_owners"}
-CHANGED_DEFAULTS = {
-    "auxiliary",
-    "buckets",
-    "every",
-    "form",
-    "gpu",
-    "left_factor",
-    "matrices",
-    "ns_dtype",
-    "server_bandwidth",
-}
+REMOVED_KEYS = set()
+CHANGED_DEFAULTS = set()
 BASE = {
     "steps": 1,
     "workload": {"name": "teacher"},

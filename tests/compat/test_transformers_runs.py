@@ -53,7 +53,7 @@ def test_resume_keeps_the_former_model(case, tmp_path):
     assert_original_losses(resumed)
 
 
-@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "9063c07c"])
+@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "13781ea2"])
 @pytest.mark.parametrize("case", FOLDER_RUNS)
 def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     run = copy_run(case, tmp_path)
