@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from simdist.studies.settings import TuningSettings as TuningSettings
     from simdist.timing.compute.settings import ComputeSettings as ComputeSettings
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 #: Public names, grouped by the module that defines them.
 _PLACES = {

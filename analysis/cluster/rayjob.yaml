@@ -1,10 +1,10 @@
 # Kubernetes with the KubeRay operator: a cluster is made for one run, and goes when that is over.
 #
-#   docker build --file analysis/cluster/Dockerfile --tag REGISTRY/simdist:0.10.0 . && docker push REGISTRY/simdist:0.10.0
+#   docker build --file analysis/cluster/Dockerfile --tag REGISTRY/simdist:0.11.0 . && docker push REGISTRY/simdist:0.11.0
 #   kubectl apply --filename analysis/cluster/rayjob.yaml
 #   kubectl logs --follow --selector job-name=simdist-quickstart
 #
-# For GPUs, build REGISTRY/simdist:0.10.0-gpu with `--build-arg DEVICE=gpu`, move the replicas from the cpu group to the
+# For GPUs, build REGISTRY/simdist:0.11.0-gpu with `--build-arg DEVICE=gpu`, move the replicas from the cpu group to the
 # gpu group, and add `--set engine.device=cuda` to the entrypoint. The head keeps the CPU image.
 #
 # Change: the three images, BUCKET, and the service account that may write there.
@@ -37,7 +37,7 @@ spec:
           serviceAccountName: simdist
           containers:
             - name: ray-head
-              image: registry.example.org/simdist:0.10.0
+              image: registry.example.org/simdist:0.11.0
               ports:
                 - {containerPort: 6379, name: gcs-server}
                 - {containerPort: 8265, name: dashboard}
@@ -55,7 +55,7 @@ spec:
           spec:
             containers:
               - name: ray-worker
-                image: registry.example.org/simdist:0.10.0
+                image: registry.example.org/simdist:0.11.0
                 resources:
                   requests: {cpu: "2", memory: 4Gi}
                   limits: {cpu: "2", memory: 4Gi}
@@ -70,7 +70,7 @@ spec:
               - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
             containers:
               - name: ray-worker
-                image: registry.example.org/simdist:0.10.0-gpu
+                image: registry.example.org/simdist:0.11.0-gpu
                 resources:
                   requests: {cpu: "2", memory: 12Gi, nvidia.com/gpu: "1"}
                   limits: {cpu: "2", memory: 12Gi, nvidia.com/gpu: "1"}

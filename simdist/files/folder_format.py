@@ -14,7 +14,7 @@ from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 
 #: Increase this when an earlier release would misread a new folder.
-FORMAT_VERSION = 8
+FORMAT_VERSION = 9
 FORMAT_KEY = "format_version"
 #: The folder of a study that holds its rungs, each of which is a study of its own.
 RUNGS_FOLDER = "rungs"

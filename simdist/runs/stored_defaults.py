@@ -13,7 +13,12 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import get_server_rate
 from simdist.storage.config_diff import flatten_config
-from simdist.storage.migration.changed_defaults import COLLECTIVES_KEY, find_former_defaults, has_former_defaults
+from simdist.storage.migration.changed_defaults import (
+    BUDGETS_SINCE,
+    COLLECTIVES_KEY,
+    find_former_defaults,
+    get_former_format,
+)
 from simdist.storage.schemas import Environment, read_json, read_yaml
 
 
@@ -25,16 +30,19 @@ class StoredDefaults:
 
     def __init__(self, folder: Path) -> None:
         self._runs: dict[str, dict[str, Any]] = {}
+        self._formats: dict[str, int] = {}
         self._kept: dict[str, Any] = {}
         for run in find_run_folders(folder):
             with suppress(InputError):  # the command reports damage if it needs this run
-                if has_former_defaults(read_json(run / "environment.json", Environment)):
-                    self._runs[str(run.relative_to(folder))] = flatten_config(read_yaml(run / "scenario.yaml"))
+                if started := get_former_format(read_json(run / "environment.json", Environment)):
+                    name = str(run.relative_to(folder))
+                    self._runs[name] = flatten_config(read_yaml(run / "scenario.yaml"))
+                    self._formats[name] = started
 
     @property
-    def has_runs(self) -> bool:
-        """Whether any run in the folder was started with former defaults."""
-        return bool(self._runs)
+    def keeps_budgets(self) -> bool:
+        """Whether any run in the folder was started before studies had budgets by default."""
+        return any(started < BUDGETS_SINCE for started in self._formats.values())
 
     def find_overrides(self, scenario: Scenario, given: Collection[str] = (), name: str = "") -> dict[str, Any]:
         """Return the overrides that give ``scenario`` the former defaults of the most similar stored run.
@@ -46,11 +54,10 @@ class StoredDefaults:
         if not self._runs:
             return {}
         settings = flatten_config(scenario.to_dict())
-        stored = self._runs.get(name) or max(
-            self._runs.values(), key=lambda run: sum(run.get(key) == value for key, value in settings.items())
-        )
+        if name not in self._runs:
+            name = max(self._runs, key=lambda run: sum(self._runs[run].get(key) == settings[key] for key in settings))
         explicit = {*given, *(["overlap.policy"] if scenario.overlap.model_fields_set else [])}
-        former = find_former_defaults(stored, settings, get_server_rate(scenario.compute))
+        former = find_former_defaults(self._runs[name], settings, get_server_rate(scenario.compute), self._formats[name])
         overrides = {key: value for key, value in former.items() if key not in explicit - {COLLECTIVES_KEY}}
         self._kept |= overrides
         return overrides

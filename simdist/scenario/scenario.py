@@ -59,6 +59,7 @@ from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import ComponentKind, to_plain_data
+from simdist.storage.migration.steps import upgrade_settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.timing.overlap import Dataflow
 from simdist.workloads.workload import Unit, Workload, workloads
@@ -258,8 +259,8 @@ class Scenario(Settings):
         Raises:
             InputError: if the data is invalid. The message lists each bad key, its value and the expected value.
         """
-        if isinstance(data, Mapping) and data.get(FORMAT_KEY) == FORMAT_VERSION:  # the parsed text of `to_yaml`
-            data = {key: value for key, value in data.items() if key != FORMAT_KEY}
+        if isinstance(data, Mapping) and data.get(FORMAT_KEY) in range(FORMAT_VERSION + 1):  # the parsed `to_yaml`
+            data = upgrade_settings(data)
         return validate_settings(cls, data)
 
 

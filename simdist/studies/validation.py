@@ -31,7 +31,7 @@ def resolve_study_budgets(study: StudySettings, out: Path | None = None) -> Stud
     if study.budgets != "auto":
         return study
     budgets: Budgets = "auto"
-    if out is not None and StoredDefaults(out).has_runs:
+    if out is not None and StoredDefaults(out).keeps_budgets:
         stored = read_optional_yaml(out / STUDY_FILE).get("budgets", ())
         budgets = "auto" if stored == "auto" else tuple(stored)
     elif any("steps" in (study.tuning or TuningSettings()).grids(label) for label in study.methods):

@@ -288,7 +288,7 @@ def test_the_base_of_sam_gets_every_key_with_its_former_defaults(base, added):
     stored = {"format_version": 7, "optimizer": {"name": "sam", "lr": 0.1, "base": base}}
     former, given = (flatten_config({"base": SAM(lr=0.1, base=one).base}) for one in (base | added, base))
     assert flatten_config({"base": upgrade_settings(stored)["optimizer"]["base"]}) == former
-    assert given | find_former_defaults(former, given, 1e9) == former
+    assert given | find_former_defaults(former, given, 1e9, 7) == former
 
 
 @pytest.mark.parametrize(
@@ -314,8 +314,8 @@ def test_a_former_default_is_recognized_where_a_scenario_has_the_current_one(sec
     }
     current = flatten_config(Scenario.from_dict(base | section).to_dict())
     stored = current | {key: former}
-    assert find_former_defaults(stored, current, 1e9) == {key: former}
-    assert find_former_defaults(current, stored, 1e9) == {}
+    assert find_former_defaults(stored, current, 1e9, 7) == {key: former}
+    assert find_former_defaults(current, stored, 1e9, 7) == {}
 
 
 def test_an_imported_base_of_sam_is_not_loaded(tmp_path):

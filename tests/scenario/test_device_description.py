@@ -109,7 +109,7 @@ def test_nccl_tests_name_the_same_servers(name, preset):
     ],
 )
 def test_a_repeated_command_keeps_the_stored_gpu(stored, given, is_kept):
-    former = find_former_defaults({"network.collectives": stored}, {"network.collectives": given}, 1e9)
+    former = find_former_defaults({"network.collectives": stored}, {"network.collectives": given}, 1e9, 7)
     assert former == ({"network.collectives": stored} if is_kept else {})
 
 
@@ -118,5 +118,5 @@ def test_a_repeated_command_keeps_the_stored_rate_within_a_server(network, is_ke
     settings = {"compute": {"device": "a100"}, "network": {"topology": "sites", **network}}
     scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "sgd", "lr": 1}, **settings)
     stored = {"network.server_bandwidth": "2.9664Tbit/s"}
-    former = find_former_defaults(stored, flatten_config(scenario.to_dict()), get_server_rate(scenario.compute))
+    former = find_former_defaults(stored, flatten_config(scenario.to_dict()), get_server_rate(scenario.compute), 7)
     assert former == (stored if is_kept else {})

@@ -177,7 +177,7 @@ def infer_settings_format(settings: Mapping[str, Any]) -> int:
     compute = get_section(scenario, "compute")
     if not compute.keys() >= _STORED_COMPUTE_KEYS:
         return FORMAT_VERSION
-    for key, version in (("fit", 7), ("uses_mfu", FORMAT_VERSION), ("software", 4)):
+    for key, version in (("fit", 7), ("uses_mfu", 8), ("software", 4)):
         if key in compute:
             return version
     checkpoint = get_section(scenario, "checkpoint")

@@ -27,11 +27,11 @@ STEPS: tuple[tuple[int, Kind, Callable[[dict[str, Any]], None]], ...] = (
     (8, "settings", settings.complete_sam_base),
     (8, "settings", settings.name_profiled_device),
     (8, "settings", settings.keep_nccl_gpu),
-    (8, "environment", records.keep_first_format),
     (8, "environment", records.key_hashes_by_file),
     (8, "environment", settings.upgrade_former_meshes),
     (8, "summary", settings.upgrade_former_meshes),
     (8, "pickle", torch_optimizers.add_missing_attributes),
+    (9, "environment", records.keep_first_format),
     # By checkpoint format. Format 6 has its timing revision only since 0.10.0.
     (3, "checkpoint", checkpoint_manifests.recover_scenario),
     (4, "checkpoint", checkpoint_manifests.request_restacking),
