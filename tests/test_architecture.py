@@ -44,7 +44,7 @@ STATE_MIGRATION = "simdist/storage/migration/checkpoint_states.py"
 #: The only modules that import the migration, by what they read.
 MIGRATION_CALLERS = {
     "settings": "storage/schemas storage/run_reader scenario/loading scenario/stored_models runs/sweep/runner "
-    "runs/sweep/stored_starts runs/sweep/sweep_file runs/stored_defaults",
+    "scenario/scenario runs/sweep/stored_starts runs/sweep/sweep_file runs/stored_defaults",
     "checkpoints": "storage/checkpoints storage/recorder runs/checkpointing runs/resume runs/resharding "
     "runs/final_parameters optim/checkpoint_loading optim/optimizer_base",
     "recordings": "runs/relaunch runs/retime/replay runs/retime/runner reports/compare/unsent_averages "
@@ -123,6 +123,7 @@ LIBRARY_USERS: dict[str, tuple[str, ...]] = {
         "simdist/reports/*.py",
         "simdist/files/record_readers.py",
         "simdist/loss_logs/readers.py",
+        "simdist/workloads/data/token_files.py",
     ),
     "pandas": ("simdist/storage/*.py", "simdist/reports/*.py", "simdist/api/dataframes.py"),
     "fsspec": ("simdist/files/remote.py",),

@@ -28,7 +28,7 @@ from simdist.scenario.overrides import override
 from simdist.scenario.size_limits import estimate_memory
 from simdist.schedules import Job
 from simdist.settings.named_config import to_plain_data
-from simdist.settings.units import format_size
+from simdist.settings.units import format_epochs, format_size
 from simdist.storage.unused_settings import drop_shared_notes
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
@@ -149,10 +149,19 @@ def check_scenario(scenario: Scenario) -> str:
         f"# codecs: {codecs_used}",
         f"# parameters: {sum(sizes):,} in {len(sizes)} tensors and {len(task.units)} units",
         *(f"#   {line}" for line in _parameter_table(task, job)),
+        *_describe_data(scenario, task),
         *(f"# {line}" for line in labels),
         *(f"# note: {note}" for note in notes),
     ]
     return _format(lines, scenario.to_yaml())
+
+
+def _describe_data(scenario: Scenario, task: Task) -> list[str]:
+    """Return a comment with the size of the training data and the number of epochs, unless the data is unlimited."""
+    if (sampler := task.sampler) is None:
+        return []
+    epochs = format_epochs(scenario.steps * sampler.epochs_per_step)
+    return [f"# data: {epochs} of {sampler.length:,} {sampler.unit}; {len(task.validation):,} validation batches"]
 
 
 def _describe_memory(scenario: Scenario, job: Job) -> list[str]:

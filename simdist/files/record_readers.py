@@ -10,6 +10,7 @@ import io
 import json
 import re
 import unicodedata
+from array import array
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -46,12 +47,13 @@ class RowIndex:
 
     Args:
         candidates: the fields that may hold the label, in order of preference. Dots separate nested keys. If
-            None, only ``columns`` is recorded.
+            None, no labels are recorded.
 
     Attributes:
         field: the first candidate that a row had, or None.
         columns: the keys of all rows, in order of appearance.
         ends: the offset in the file's text at which each row ends.
+        text_ends: the same without the newline that was appended to a row.
         labels: each row's value of ``field``, or None if it has none.
     """
 
@@ -59,25 +61,32 @@ class RowIndex:
         self.candidates = candidates
         self.field: str | None = None
         self.columns: dict[str, None] = {}
-        self.ends: dict[Path | None, list[int]] = {}
+        self.ends: dict[Path | None, array[int]] = {}
+        self.text_ends: dict[Path | None, array[int]] = {}
         self.labels: dict[Path | None, list[Hashable]] = {}
         self._distinct: dict[Hashable, Hashable] = {}
 
-    def add(self, path: Path, end: int, row: dict[str, Any]) -> None:
+    def add(self, path: Path, text_end: int, end: int, row: dict[str, Any]) -> None:
         """Record the next row of a file that has a text."""
+        ends = self.ends.setdefault(path, array("q"))
+        ends.append(end)
+        self.text_ends.setdefault(path, array("q")).append(text_end)
         if self.candidates is None:
             return
-        ends = self.ends.setdefault(path, [])
         # Searching every row for many candidates would be slow.
-        if self.field is None and (len(ends) < _MAX_PROBE_ROWS or len(self.candidates) == 1):
+        if self.field is None and (len(ends) <= _MAX_PROBE_ROWS or len(self.candidates) == 1):
             self.field = next((name for name in self.candidates if _look_up(row, name) is not None), None)
         label = None if self.field is None else _look_up(row, self.field)
         key = label
         if isinstance(label, list | dict):  # once escaped, two Unicode forms of a string could not be matched
             key = unicodedata.normalize("NFC", json.dumps(label, default=str, ensure_ascii=False))
             label = json.dumps(label, default=str)
-        ends.append(end)
         self.labels.setdefault(path, []).append(self._distinct.setdefault(key, label))
+
+    def forget(self, path: Path) -> None:
+        """Delete the rows of a file, which is about to be read again."""
+        for table in (self.ends, self.text_ends, self.labels):
+            table.pop(path, None)
 
     def select_columns(self, names: Sequence[str]) -> list[str]:
         """Return those of a table's columns that may hold the label."""
@@ -257,6 +266,8 @@ def _find_column(path: Path, field: str, schema: Any, batches: Iterable[Any]) ->
 def _concatenate(rows: Iterable[tuple[str | None, Any]], path: Path, index: RowIndex | None) -> bytearray:
     buffer = bytearray()
     checked = 0
+    if index is not None:
+        index.forget(path)  # a file can be listed both for training and for validation
     for text, row in rows:
         if index is not None and not row.keys() <= index.columns.keys():
             index.columns |= dict.fromkeys(row)
@@ -268,10 +279,11 @@ def _concatenate(rows: Iterable[tuple[str | None, Any]], path: Path, index: RowI
             raise InputError(
                 f"got a string in {str(path)!r} that is not valid Unicode ({error}); expected valid Unicode"
             ) from error
+        text_end = len(buffer)
         if not text.endswith("\n"):
             buffer += b"\n"
         if index is not None:
-            index.add(path, len(buffer), row)
+            index.add(path, text_end, len(buffer), row)
         # Check at each doubling, because a small file can decompress to any size.
         if len(buffer) > 2 * checked + (1 << 24):
             checked = len(buffer)

@@ -46,6 +46,7 @@ REPLACED = (
     *(f"workload.{key}" for key in ("name", "model", "config", "pretrained", "revision", "loss", "tokenizer")),
     *(f"workload.{key}" for key in ("dataset", "batch", "collate", "target", "examples", "image_size", "context")),
     *(f"workload.{key}" for key in ("corpus", "format", "parts", "field", "fields")),
+    *(f"workload.{key}" for key in ("families", "holdout", "sampling", "separate_documents")),
 )
 #: Those outside the optimizer's reach, or without effect on its updates. Any other changed setting is rejected.
 UNCARRIED = {

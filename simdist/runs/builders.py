@@ -34,7 +34,7 @@ from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.program.exchange_options import ExchangeOptionsProgram
 from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.ray.notices import post_notice
-from simdist.runs.data_partition import partition_task
+from simdist.runs.data_partition import assign_data
 from simdist.runs.input_consistency import DriverInputs, build_for_actors
 from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
 from simdist.runs.streaming_choice import Capacities, describe_choice, enable_streaming, explain_whole_model
@@ -138,7 +138,7 @@ def _load_on_device(scenario: Scenario, device: torch.device, offloads: bool, st
     with require_determinism(scenario.engine.deterministic):
         initialize_device(device)
         task = build_workload(scenario, device, offloads, store_name)
-    partition_task(scenario, task)
+    assign_data(scenario, task)
     _set_output_dtype(scenario, task)
     return task
 

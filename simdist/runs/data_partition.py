@@ -1,4 +1,4 @@
-"""Application of ``workload.partition`` to a run: dividing its data, recording who holds what, and resuming."""
+"""Assignment of the training data to a run's workers: its order, its division, who holds what, and resuming."""
 
 from __future__ import annotations
 
@@ -27,18 +27,24 @@ def _count_shards(partition: Partition, scenario: Scenario) -> int:
     return partition.count_shards(schedule.count_data_holders(mesh.replicas), workers)
 
 
-def partition_task(scenario: Scenario, task: Task) -> None:
-    """Divide the task's training data among the scenario's training workers, if it sets ``workload.partition``.
+def assign_data(scenario: Scenario, task: Task) -> None:
+    """Apply ``workload.sampling`` and ``workload.partition`` to the task, for the scenario's training workers.
 
     Raises:
-        InputError: If the data cannot be divided in this way.
+        InputError: If the data cannot be fetched, or divided in this way.
     """
     partition, mesh = _get_partition(scenario), scenario.mesh.shape
     workers = range(scenario.schedule.server_replicas * mesh.shards, mesh.per_stage.workers)
-    if partition is None or not workers:  # the schedule rejects a mesh of servers only
+    if not workers:  # the schedule rejects a mesh of servers only
+        return
+    if (sampler := task.sampler) is not None:
+        slots = range(workers.start * scenario.accumulate, workers.stop * scenario.accumulate)
+        sampler.start_run(slots, scenario.steps, getattr(scenario.workload, "sampling", "replacement"))
+    if partition is None:
         return
     count = _count_shards(partition, scenario)
-    task.data_shards = replace(task.split_data(partition, count), workers=workers)
+    shuffles = sampler is not None and sampler.shuffles
+    task.data_shards = replace(task.split_data(partition, count), workers=workers, shuffles=shuffles)
     task.notes += task.data_shards.notes
     if count == 1:
         task.notes += (f"workload.partition: one data shard holds all the data; add replicas, or set {SHARDS_KEY}",)

@@ -42,6 +42,7 @@ class JobOutline:
         start: the initial model.
         model, partition: entries of ``environment.json``.
         sizes: the entries of ``summary.json`` on parameters and batches.
+        epochs_per_step: the share of the training data that a step reads, or None if the data has no known size.
         privacy: its entry on privacy, by whether the run has changed its mesh.
     """
 
@@ -54,6 +55,7 @@ class JobOutline:
     model: Mapping[str, Any]
     partition: Mapping[str, Any]
     sizes: Mapping[str, Any]
+    epochs_per_step: float | None
     privacy: Mapping[bool, Mapping[str, Any]]
 
 
@@ -112,6 +114,7 @@ class LocalJobHost(JobHost):
             model=describe_model(scenario),
             partition=describe_partition(scenario, job.task),
             sizes=_summarize_sizes(scenario, job),
+            epochs_per_step=None if job.task.sampler is None else job.task.sampler.epochs_per_step,
             privacy={changed: _summarize_privacy(scenario, job, changed) for changed in (False, True)},
         )
 

@@ -43,7 +43,7 @@ def find_obstacle(scenario: Scenario, job: Job, mesh_changed: bool = False) -> s
             "noise_multiplier does not give the same privacy as with independent steps"
         )
     if settings.sampling == "replacement":
-        return "batches are drawn with replacement, and the accountant assumes Poisson sampling"
+        return "sampling: replacement keeps the ordinary batches, and the accountant assumes Poisson sampling"
     if mechanism.sampler is None:
         return (
             "the data is not a set of separate examples: windows of text overlap, so protecting one protects no text, "

@@ -16,7 +16,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from simdist.communication.ledger import describe_padding_share
-from simdist.settings.units import format_size, format_time
+from simdist.settings.units import format_epochs, format_size, format_time
 from simdist.storage.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.storage.taken_buckets import describe_buckets
 
@@ -123,7 +123,8 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
         return f"{value:.4f}{unit}: {summary[f'{key}_is']}"
 
     table.add_row("workers, engine", f"{summary['workers']}, {summary['engine']}")
-    table.add_row("steps", str(summary["steps"]))
+    epochs = f", {format_epochs(summary['epochs'])}" if "epochs" in summary else ""
+    table.add_row("steps", f"{summary['steps']}{epochs}")
     table.add_row("train loss", loss("final_train_loss"))
     table.add_row("validation loss", loss("final_val_loss"))
     for key, value in summary.items():

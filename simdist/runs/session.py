@@ -207,6 +207,7 @@ class Session:
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
         metrics = {name: x for row in rows for name, x in row.items() if is_metric_column(name) and x is not None}
+        epochs_per_step = self.host.outline.epochs_per_step
         summary = {
             "status": status,
             **summarize_run(self.scenario, self.recorder, self.ledger, self._slow_links),
@@ -216,6 +217,7 @@ class Session:
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
             **self.host.outline.sizes,
+            **({} if epochs_per_step is None else {"epochs": len(rows) * epochs_per_step}),
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),

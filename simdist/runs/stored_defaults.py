@@ -57,7 +57,9 @@ class StoredDefaults:
         if name not in self._runs:
             name = max(self._runs, key=lambda run: sum(self._runs[run].get(key) == settings[key] for key in settings))
         explicit = {*given, *(["overlap.policy"] if scenario.overlap.model_fields_set else [])}
-        former = find_former_defaults(self._runs[name], settings, get_server_rate(scenario.compute), self._formats[name])
+        former = find_former_defaults(
+            self._runs[name], settings, get_server_rate(scenario.compute), self._formats[name]
+        )
         overrides = {key: value for key, value in former.items() if key not in explicit - {COLLECTIVES_KEY}}
         self._kept |= overrides
         return overrides

@@ -27,11 +27,13 @@ from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.stacking import suggest_stacking
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.schedules import Job
-from simdist.settings.units import format_rate
+from simdist.settings.units import format_epochs, format_rate
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.workloads.workload import ParamSpec, Task
 
+#: A budget of one epoch is rounded to whole steps.
+_MAX_SILENT_EPOCHS = 1.05
 #: Generic optimizer settings, which are not reported as ignored.
 _GENERIC_KEYS = {"name", "lr", "auxiliary", "weight_decay"}
 
@@ -93,6 +95,17 @@ def _note_repeats(scenario: Scenario, task: Task) -> Iterator[str]:
             f"workload.batch: {batch} x {workers} workers{micros} is {per_step} examples per step, but the "
             f"training data has {task.examples}, so a step repeats examples (workload.repeat: true hides this note)"
         )
+    elif (sampler := task.sampler) is not None and sampler.window > 1:  # other datasets are meant for many epochs
+        smallest = sampler.length
+        data = "the training data"
+        if task.data_shards is not None:  # all shards supply equal shares
+            smallest = int(task.data_shards.lengths.min()) * len(task.data_shards.lengths)
+            data = "the smallest data shard"
+        if (epochs := scenario.steps * sampler.read_per_step / smallest) > _MAX_SILENT_EPOCHS:
+            yield (
+                f"the run takes {format_epochs(epochs)} of {data}; repeated text can change which method wins, so use "
+                "a larger workload.corpus (workload.repeat: true hides this note)"
+            )
 
 
 def _note_stages(scenario: Scenario, job: Job, planned: bool) -> Iterator[str]:

@@ -252,6 +252,16 @@ def format_days(days: float) -> str:
     return format_time(days * SECONDS_PER_DAY)
 
 
+def format_epochs(epochs: float) -> str:
+    """Format a number of passes over the training data.
+
+    >>> format_epochs(0.03214), format_epochs(1.0), format_epochs(19.2), format_epochs(1234.5)
+    ('0.0321 epochs', '1 epoch', '19.2 epochs', '1,230 epochs')
+    """
+    number = f"{float(f'{epochs:.3g}'):,.12f}".rstrip("0").removesuffix(".")
+    return f"{number} epoch{'s' * (number != '1')}"
+
+
 def parse_count(value: Any) -> float:
     """Parse a positive number of tokens or parameters, with an optional suffix k, M, B (or G) or T.
 

@@ -41,7 +41,7 @@ CORRECTIONS = (
     (9, "a module's thawed layers train, and a head on a cached backbone starts alike on Ray"),
     (10, "16-bit weights keep their decay, and slow averages of them are float32"),
     (10, "Dion regains its rank after a sparse gradient"),
-    (11, "a corpus is read in shuffled passes, with a part of every source held out"),
+    (11, "training data comes in shuffled passes, with boundary tokens, and every source is validated on"),
 )
 NUMERICS_REVISION = CORRECTIONS[-1][0]
 

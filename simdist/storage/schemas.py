@@ -115,6 +115,7 @@ class Summary(FileSchema):
     engine: str = ""
     workers: Annotated[int, Field(ge=1, le=_INT64_MAX)] = 1
     steps: Count = 0
+    epochs: Amount | None = None
     final_train_loss: float | None = None
     final_val_loss: float | None = None
     simulated_seconds: Amount = 0.0

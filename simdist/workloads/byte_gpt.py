@@ -7,11 +7,11 @@ The q, k and v projections are separate matrices, because spectral optimizers up
 from __future__ import annotations
 
 import math
-from typing import Annotated, ClassVar, Literal, Self
+from typing import ClassVar, Literal, Self
 
 import torch
 import torch.nn.functional as F
-from pydantic import AfterValidator, model_validator
+from pydantic import model_validator
 from torch import Tensor
 
 from simdist.compute_types import Checkpointing
@@ -20,14 +20,13 @@ from simdist.program.random import normal
 from simdist.settings import PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.byte_gpt_stacked import NORM_EPS, StackedByteGPTLoss
-from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.corpus_workload import CorpusWorkload
 from simdist.workloads.data.record_layouts import TextFieldsSetting
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
 from simdist.workloads.fused_kernel_memory import is_loss_fused
-from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import METRIC_SUFFIX, ResidualStream, normalize_by_metric
-from simdist.workloads.workload import Footprint, ParamSpec, Size, Workload, workloads
+from simdist.workloads.workload import Footprint, ParamSpec, Size, workloads
 
 VOCABULARY = 256
 #: The default SwiGLU hidden size is rounded up to a multiple of this value.
@@ -38,7 +37,7 @@ _footprints: dict[tuple[object, ...], tuple[Footprint, ...]] = {}
 
 
 @workloads.register("byte_gpt")
-class ByteGPT(Workload):
+class ByteGPT(CorpusWorkload):
     """Small byte-level decoder (RMSNorm, rotary, SwiGLU or ReLU², untied head) trained on real text.
 
     Attributes:
@@ -50,19 +49,8 @@ class ByteGPT(Workload):
         mlp: MLP type: ``swiglu`` (three matrices) or ``relu2`` (two).
         hidden: Hidden size of the MLP. If null, 4 x width for ``relu2``, and 8/3 x width rounded up to a multiple of 32
             for ``swiglu``, which gives about the same parameter count.
-        corpus: Training text: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), ``file:PATH``
-            (a text file, folder or glob pattern), or a URL.
-        format: Format of the corpus files: ``auto``, ``text``, ``bytes``, ``gzip``, an encoding, ... (docs/data.md).
-        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
-            or ``joined`` (never) (docs/data.md).
-        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
         fields: Another way to set ``field``: ``{text: body}`` reads the column ``body``. To fine-tune on several
             columns, such as prompts and responses, use the ``transformers`` workload (docs/data.md).
-        validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
-        partition: How replicas divide the training data (docs/data.md). ``iid`` divides it at random. ``file``,
-            ``document`` and ``source`` (a record's origin) keep each such group together. ``dirichlet`` divides each
-            source in random proportions. If null, every replica samples from all the data.
-        repeat: Whether to suppress the warning that one step samples more examples than the training set contains.
     """
 
     loss_unit: ClassVar[str] = "nats per byte"
@@ -75,14 +63,7 @@ class ByteGPT(Workload):
     batch: PositiveInt = 8
     mlp: Literal["swiglu", "relu2"] = "swiglu"
     hidden: PositiveInt | None = None
-    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
-    format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: SplitMode = "auto"
-    field: str = "text"
     fields: TextFieldsSetting = None
-    validation_batches: PositiveInt = 16
-    repeat: bool = False
-    partition: PartitionSetting = None
 
     @model_validator(mode="after")
     def _check_heads(self) -> Self:
@@ -112,7 +93,7 @@ class ByteGPT(Workload):
         return Size(block.tensors + root.tensors, block.parameters + root.parameters, kept)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ByteGPTTask:
-        corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition, self.fields)
+        corpus = self._load_corpus(self.fields)
         corpus.check_vocabulary(VOCABULARY, "workload: {{name: decoder, vocabulary: {}, ...}}")
         corpus.check_length(self.context + 1)
         return ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)

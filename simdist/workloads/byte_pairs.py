@@ -100,8 +100,9 @@ def tokenize_with_own_merges(corpus: Corpus, vocabulary: int) -> Corpus:
     """
     if corpus.unit != "bytes":
         raise InputError(f"workload.tokenizer: got 'bpe' for {corpus.name!r}, which holds tokens; expected null")
-    merges = learn_merges(corpus.training.numpy().tobytes(), vocabulary - _BYTES)
+    merges = learn_merges(corpus.training.tokens.numpy().tobytes(), vocabulary - _BYTES)
     if _BYTES + len(merges) != vocabulary:
         limit = f"at least {_BYTES}" if vocabulary < _BYTES else f"at most {_BYTES + len(merges)}, or more text"
         raise InputError(f"workload.vocabulary: got {vocabulary} for a tokenizer of {corpus.name!r}; expected {limit}")
-    return tokenize_corpus(corpus, BytePairTokenizer(merges))
+    tokenizer = BytePairTokenizer(merges)
+    return tokenize_corpus(corpus, lambda texts: tokenizer("".join(texts)))

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Annotated, ClassVar, Literal, Self
+from typing import ClassVar, Literal, Self
 
 import torch
 import torch.nn.functional as F
-from pydantic import AfterValidator, model_validator
+from pydantic import model_validator
 from torch import Tensor
 
 from simdist.errors import InputError
@@ -20,21 +20,20 @@ from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.byte_pairs import tokenize_with_own_merges
-from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.corpus_workload import CorpusWorkload
 from simdist.workloads.data.record_layouts import TextFieldsSetting
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
 from simdist.workloads.expert_split import ExpertLayer, ExpertSplit, count_local_experts
-from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import ResidualStream
-from simdist.workloads.workload import ParamSpec, Role, Size, Workload, workloads
+from simdist.workloads.workload import ParamSpec, Role, Size, workloads
 
 #: Standard deviation of the initial weights, as in GPT-2.
 _STD = 0.02
 
 
 @workloads.register("decoder")
-class Decoder(Workload):
+class Decoder(CorpusWorkload):
     """Decoder-only transformer of any size (GPT-2, Llama 3, Mixtral; the `simdist plan` presets) on bytes or tokens.
 
     Blocks are pre-norm. The query, key and value weights are separate matrices even where the published model fuses
@@ -63,20 +62,8 @@ class Decoder(Workload):
         tied: Whether the output head shares the embedding matrix.
         attention: Attention kernel for FLOP and memory counts, and for training on a GPU: ``fused`` recomputes the
             scores in the backward pass, ``written_out`` saves them. On the CPU, it does not affect the loss.
-        corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
-            ``file:PATH`` (a text or token file, a folder or a glob pattern).
-        format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
-            (docs/data.md).
-        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
-            or ``joined`` (never) (docs/data.md).
-        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
         fields: ``{text: NAME}``, the same as ``field``. The roles of fine-tuning records need the ``transformers``
             workload (docs/data.md).
-        validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
-        partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
-            (docs/data.md). If null, all sample from all of it.
-        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
-            contains.
         tokenizer: ``bpe`` trains a byte-pair tokenizer of ``vocabulary`` tokens on the corpus's training split. If
             null, text is read as bytes.
     """
@@ -104,14 +91,7 @@ class Decoder(Workload):
     biases: bool = False
     tied: bool = False
     attention: Literal["fused", "written_out"] = "fused"
-    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
-    format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: SplitMode = "auto"
-    field: str = "text"
     fields: TextFieldsSetting = None
-    validation_batches: PositiveInt = 4
-    repeat: bool = False
-    partition: PartitionSetting = None
     tokenizer: Literal["bpe"] | None = None
 
     @model_validator(mode="after")
@@ -171,7 +151,7 @@ class Decoder(Workload):
         # A dry run on the meta device needs no corpus.
         text = None
         if device.type != "meta":
-            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition, self.fields)
+            corpus = self._load_corpus(self.fields)
             if self.tokenizer is not None:
                 corpus = tokenize_with_own_merges(corpus, self.vocabulary)
             corpus.check_vocabulary(self.vocabulary, "workload.vocabulary={}")

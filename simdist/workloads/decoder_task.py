@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
@@ -80,12 +80,13 @@ class BaseDecoderTask(Task):
     def _read_out(self, params: Params, x: Tensor) -> Tensor:
         """Apply the final norm and the output head to ``x``, and return logits [batch, context, vocabulary]."""
 
-    def _attach_text(self, text: WindowSampler, validation_batches: int, repeat: bool) -> None:
+    def _attach_text(self, text: WindowSampler, validation_batches: int | Literal["auto"], repeat: bool) -> None:
         """Use ``text`` as the source of training batches and of ``validation_batches`` fixed validation batches.
 
-        ``repeat`` suppresses the warning that a step samples more examples than the training data contains.
+        ``repeat`` suppresses the notes that the run repeats its training data.
         """
         self._text = text
+        self.sampler = text
         self.data_hash = text.sha256
         self.notes = text.notes
         self.examples = None if repeat else text.examples

@@ -20,6 +20,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.random import normal
 from simdist.settings import AbsolutePath, NonNegativeInt, PositiveInt
 from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, list_classes, review_unused
+from simdist.workloads.data.index_sampler import Sampling
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
@@ -49,6 +50,8 @@ class Digits(Workload):
         batch: Number of images per worker and step.
         validation_batches: Number of fixed validation batches of 8 images, limited by the size of the held-out 20% (44
             batches for the digits).
+        sampling: ``shuffled`` reads all the examples once before it repeats any. ``replacement`` draws each one
+            independently.
         partition: How replicas divide the training data: ``iid``, ``label`` or ``dirichlet``
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
@@ -63,6 +66,7 @@ class Digits(Workload):
     depth: NonNegativeInt = 2
     batch: PositiveInt = 32
     validation_batches: PositiveInt = 44
+    sampling: Sampling = "shuffled"
     repeat: bool = False
     partition: PartitionSetting = None
 
@@ -110,6 +114,7 @@ class DigitsTask(Task):
         self.samples_per_step = settings.batch
         self.validation: Sequence[tuple[Tensor, ...]] = examples.validation
         self.examples = None if settings.repeat else examples.examples
+        self.sampler = examples.sampler
         self._examples = examples
         self._seed, self._dtype, self._device = seed, dtype, device
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -17,20 +17,20 @@ from types import ModuleType
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import nn
 
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.settings import resolve_absolute_path
 from simdist.workloads import config_overrides, config_snapshots
+from simdist.workloads.data.corpus import Tokenize
+from simdist.workloads.data.documents import CHUNK_CHARS, encode_documents, find_boundary_tokens, join_documents
 from simdist.workloads.data.token_cache import cache_tokens
+from simdist.workloads.data.token_files import Tokens
 from simdist.workloads.gpu_kernels.substitution import use_gpu_kernels
 
 #: The attribute of a configuration that undoes a tie which transformers forces. A stored run that lacks it stays tied.
 SEPARATE_HEAD = "separate_head"
-#: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
-_CHUNK_CHARS = 1 << 20
 _TOKENIZER_REMEDY = (
     "expected workload.tokenizer: bytes, or a model or folder with a tokenizer, such as openai-community/gpt2"
 )
@@ -291,28 +291,32 @@ def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
     return model.train()
 
 
-def load_tokenizer(name: str, revision: str) -> Callable[[str], npt.NDArray[np.int32]]:
-    """Return a function that tokenizes a string with the model's tokenizer, without adding special tokens.
+def load_tokenizer(name: str, revision: str, separates: bool) -> tuple[Tokenize, bool]:
+    """Return a function that tokenizes documents with the model's tokenizer, and whether it marks their boundaries.
+
+    Args:
+        separates: Whether to put boundary tokens between the documents, if the tokenizer has any.
 
     Raises:
         InputError: If the model has no tokenizer. The function raises it if the tokenizer does not know the text.
     """
     tokenizer = open_tokenizer(name, revision)
+    boundary = find_boundary_tokens(tokenizer) if separates else []
 
-    def cut(text: str) -> npt.NDArray[np.int32]:
-        pieces = (text[start : start + _CHUNK_CHARS] for start in range(0, len(text), _CHUNK_CHARS))
-        chunk_ids = [tokenizer(piece, add_special_tokens=False, verbose=False)["input_ids"] for piece in pieces]
-        tokens = np.concatenate([np.zeros(0, np.int32), *(np.asarray(ids, np.int32) for ids in chunk_ids)])
-        unknown = np.count_nonzero(tokens == tokenizer.unk_token_id)
+    def tokenize(texts: Sequence[str]) -> Tokens:
+        documents = encode_documents(tokenizer, texts)
+        total = sum(map(len, documents))
+        unknown = sum(np.count_nonzero(tokens == tokenizer.unk_token_id) for tokens in documents)
         # GPT-2's unknown token is also its separator, which a text may contain.
-        if 2 * unknown > len(tokens) and tokenizer.unk_token not in text:
+        if 2 * unknown > total and not any(tokenizer.unk_token in text for text in texts):
             raise InputError(
-                f"got the tokenizer of {name!r}, which turns {unknown / len(tokens):.0%} of the corpus into "
+                f"got the tokenizer of {name!r}, which turns {unknown / total:.0%} of the corpus into "
                 f"{tokenizer.unk_token}; {_TOKENIZER_REMEDY}"
             )
-        return tokens
+        return join_documents(documents, boundary)
 
-    return cache_tokens(cut, tokenizer, f"{_import_transformers().__version__}/{_CHUNK_CHARS}")
+    version = f"{_import_transformers().__version__}/{CHUNK_CHARS}/{boundary}"
+    return cache_tokens(tokenize, tokenizer, version), bool(boundary)
 
 
 def open_tokenizer(name: str, revision: str) -> Any:

@@ -24,19 +24,13 @@ from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
 from simdist.workloads.callables import CallablePath
 from simdist.workloads.config_snapshots import list_differences, take_snapshot
-from simdist.workloads.data.corpus import (
-    Corpus,
-    SplitMode,
-    check_corpus_spec,
-    check_format,
-    load_corpus,
-    tokenize_corpus,
-)
+from simdist.workloads.corpus_workload import CorpusWorkload
+from simdist.workloads.data.corpus import Corpus, tokenize_corpus
 from simdist.workloads.data.record_batches import RecordBatches
 from simdist.workloads.data.record_layouts import FieldsSetting, maps_records
 from simdist.workloads.data.records import Records, holds_records, load_records
 from simdist.workloads.data.shards import DataShards
-from simdist.workloads.data.windows import WindowSampler
+from simdist.workloads.data.windows import WindowSampler, choose_validation_batches
 from simdist.workloads.gpu_kernels.review import review_model
 from simdist.workloads.local_experts import LocalExperts
 from simdist.workloads.lora import LoRASetting
@@ -44,10 +38,10 @@ from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask
 from simdist.workloads.module_adapter.offloading import build_once, prepare_module
-from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.partition import Partition
 from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.text_objective import TextObjective
-from simdist.workloads.workload import Size, Workload, workloads
+from simdist.workloads.workload import Size, workloads
 
 BYTES = "bytes"
 #: The latest task built on the meta device, by everything that determines it. Tracing a large model takes seconds, and
@@ -73,7 +67,7 @@ class _PreparedModel(NamedTuple):
 
 
 @workloads.register("transformers")
-class Transformers(Workload):
+class Transformers(CorpusWorkload):
     """Any Hugging Face language model, trained from scratch or fine-tuned; needs the extra ``transformers``.
 
     The model computes its own loss, including auxiliary terms. A causal model predicts the next token, and an
@@ -92,16 +86,11 @@ class Transformers(Workload):
             vocabulary of 256) if ``model`` is an architecture.
         context: Sequence length in tokens; for chat or tokenized records, the maximum.
         batch: Number of sequences per worker and step.
-        corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
-            ``file:PATH`` (a file of text, tokens or chat records, a folder or a glob pattern).
-        format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
-            (docs/data.md).
-        parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
-            or ``joined`` (never) (docs/data.md).
-        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets. Rows without it
-            may have ``messages``, ``prompt`` with ``completion``, or ``input_ids`` (docs/data.md).
         fields: Mapping from roles to the names that the records use for them, such as ``{prompt: question, input:
-            context, completion: answer}``, ``{messages: dialog}`` or ``{text: body}`` (docs/data.md).
+            context, completion: answer}``, ``{messages: dialog}`` or ``{text: body}``. Without it, rows that have no
+            text may have ``messages``, ``prompt`` with ``completion``, or ``input_ids`` (docs/data.md).
+        separate_documents: Whether the tokenizer's end token, and the start token that it adds to a text, come between
+            the rows or files of the corpus.
         units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
         roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
             inferred ones (``simdist check`` shows them).
@@ -112,11 +101,6 @@ class Transformers(Workload):
         joins: Whether several emulated workers' batches may be concatenated into one pass, which speeds up the
             ``stacked`` engine. Requires a model without dropout. Checked against separate losses in steps 1, 2, 4, 8,
             ...
-        validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
-        partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
-            (docs/data.md). If null, all sample from all of it.
-        repeat: Whether to suppress the warning shown when one step samples more examples than the training set
-            contains.
         lora: Low-rank adapters to train in place of the weights: a rank, or ``{rank, alpha, target_modules, ...}``.
         metrics: Function of (logits, targets) of all validation sequences that returns a number or a dict of numbers,
             recorded as ``val_NAME``. Targets are already shifted, and -100 where there is no label.
@@ -140,19 +124,13 @@ class Transformers(Workload):
     tokenizer: Annotated[str, AfterValidator(hugging_face.normalize_model_name)] | None = None
     context: PositiveInt = 128
     batch: PositiveInt = 8
-    corpus: Annotated[str, AfterValidator(check_corpus_spec)] = "stdlib"
-    format: Annotated[str, AfterValidator(check_format)] = "auto"
-    parts: SplitMode = "auto"
-    field: str = "text"
     fields: FieldsSetting = None
+    separate_documents: bool = True
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
     split: dict[str, SplitSetting] = Field(default_factory=dict)
     trace_layouts: bool = True
     joins: bool = False
-    validation_batches: PositiveInt = 4
-    repeat: bool = False
-    partition: PartitionSetting = None
     lora: LoRASetting = None
     metrics: CallablePath | None = None
     average_tokens: bool = True
@@ -265,12 +243,13 @@ class Transformers(Workload):
         if self.joins:
             raise InputError("workload.joins: got true with records, whose numbers of labels differ; expected false")
         open_tokenizer = partial(hugging_face.open_tokenizer, self._tokenizer_name, self._tokenizer_revision)
+        count = self.validation_batches
         batches = RecordBatches(
             corpus,
             hugging_face.create_byte_tokenizer if self._tokenizer_name == BYTES else open_tokenizer,
             context=self.context,
             batch=self.batch,
-            validation_batches=self.validation_batches,
+            validation_batches=choose_validation_batches(self.context) if count == "auto" else count,
             vocabulary=config.get_text_config(decoder=True).vocab_size,
             has_encoder=config.is_encoder_decoder,
             seed=seed,
@@ -283,7 +262,7 @@ class Transformers(Workload):
         """Return text or records. Without a mapping, text takes precedence in rows that have both."""
         source = self.corpus, self.format, self.parts, self.field
         if maps_records(self.fields):
-            if (records := load_records(*source, self.fields)) is None:
+            if (records := load_records(*source, self.fields, self.validation)) is None:
                 raise InputError(
                     f"got workload.fields with corpus {self.corpus!r}, which has no rows; expected existing JSON, "
                     "CSV, Parquet or Arrow files, with their compression or encoding as workload.format (or rows, if "
@@ -291,9 +270,9 @@ class Transformers(Workload):
                 )
             return records
         try:
-            return load_corpus(*source, self.partition, self.fields, reads_records=True)
+            return self._load_corpus(self.fields, reads_records=True)
         except InputError:
-            if self.fields or (records := load_records(*source)) is None:
+            if self.fields or (records := load_records(*source, None, self.validation)) is None:
                 raise
             return records
 
@@ -412,7 +391,7 @@ class Transformers(Workload):
 
     def _tokenize(self, corpus: Corpus, config: Any) -> Corpus:
         if corpus.unit == "bytes" and self._tokenizer_name != BYTES:
-            corpus = _tokenize_cached(corpus, self._tokenizer_name, self._tokenizer_revision)
+            corpus = _tokenize_cached(corpus, self._tokenizer_name, self._tokenizer_revision, self.separate_documents)
         elif corpus.unit != "bytes" and self.tokenizer is not None:
             raise InputError(
                 f"workload.tokenizer: got {self.tokenizer!r} with corpus {self.corpus!r}, which is already tokenized; "
@@ -432,6 +411,7 @@ class _TokenPairs:
 
     def __init__(self, settings: Transformers, text: WindowSampler | None, objective: TextObjective) -> None:
         self._text, self._shape, self._pair = text, (settings.batch, settings.context + 1), objective.to_pair
+        self.sampler = text
         self.examples = None if text is None else text.examples
         self.notes: tuple[str, ...] = () if text is None else text.notes
         held_out = [] if text is None else text.validation(settings.validation_batches)
@@ -461,5 +441,5 @@ def _cast_model(module: nn.Module, dtype: torch.dtype, device: torch.device) -> 
 
 
 @lru_cache(maxsize=1)  # sweeps reuse one corpus; Corpus objects hash by identity
-def _tokenize_cached(corpus: Corpus, tokenizer: str, revision: str) -> Corpus:
-    return tokenize_corpus(corpus, hugging_face.load_tokenizer(tokenizer, revision))
+def _tokenize_cached(corpus: Corpus, tokenizer: str, revision: str, separates: bool) -> Corpus:
+    return tokenize_corpus(corpus, *hugging_face.load_tokenizer(tokenizer, revision, separates))

@@ -18,6 +18,7 @@ from simdist.workloads.callables import CallablePath, import_and_seed, import_pa
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
 from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, review_unused
+from simdist.workloads.data.index_sampler import Sampling
 from simdist.workloads.data.padding import TokenCollator
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.lora import LoRASetting
@@ -97,6 +98,8 @@ class ModuleWorkload(Workload):
             ``dataset`` is held out, with the same augmentation as in training.
         validation_fraction: Fraction of the dataset held out for validation. The split is the same for every seed.
         validation_batches: Number of fixed validation batches of 8 examples, limited by the available data.
+        sampling: ``shuffled`` reads all the examples once before it repeats any. ``replacement`` draws each one
+            independently.
         partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
@@ -125,7 +128,8 @@ class ModuleWorkload(Workload):
     changing: tuple[str, ...] = ()
     joins: bool = False
     validation_fraction: Annotated[PositiveFloat, Field(lt=1)] = DEFAULT_VALIDATION_FRACTION
-    validation_batches: PositiveInt = 16
+    validation_batches: PositiveInt = 128
+    sampling: Sampling = "shuffled"
     repeat: bool = False
     validation: DatasetSource | None = None
     partition: PartitionSetting = None

@@ -33,6 +33,7 @@ from simdist.workloads.stages import Layer, LayerStage, Stage
 from simdist.workloads.tensor_split import TensorSplit
 
 if TYPE_CHECKING:
+    from simdist.workloads.data.index_sampler import IndexSampler
     from simdist.workloads.data.shards import DataShards
     from simdist.workloads.label_counts import LabelCounter
     from simdist.workloads.partition import Partition
@@ -153,6 +154,7 @@ class Task(ABC):
         samples_per_step: Number of examples (for text, bytes or tokens) in one worker's batch.
         unit: What ``samples_per_step`` counts, such as ``tokens``.
         examples: Number of distinct training examples, or None if unlimited.
+        sampler: The order in which :meth:`batch` reads a finite dataset, which a run sets up; None if it is unknown.
         validation: Fixed validation batches, identical on all workers and independent of the training batch size.
         joins: Whether several emulated workers' batches may be concatenated along dimension 0 into one pass. The loss
             of the concatenation must equal the mean of the separate losses for all parameter values, and the model must
@@ -189,6 +191,7 @@ class Task(ABC):
     samples_per_step: int
     unit: str = "examples"
     examples: int | None = None
+    sampler: IndexSampler | None = None
     validation: Sequence[Any]
     joins: bool = False
     vectorises: bool = False
@@ -292,7 +295,7 @@ class Task(ABC):
             return self.shard_batch(data_shard, slot, step)
         if self.data_shards is None:
             return self.batch(slot, step)
-        return self.data_shards.sample(self.data_shards.select_shards(slot, slots_per_worker, step), slot, step)
+        return self.data_shards.sample_own(slot, slots_per_worker, step)
 
     @abstractmethod
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:

@@ -17,7 +17,7 @@ from simdist.reports.page.headline import state_conclusion
 from simdist.scenario.overrides import override
 from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
 from simdist.timing.overlap import Dataflow
-from simdist.workloads.data.corpus import load_corpus
+from simdist.workloads.data.corpus_loading import load_corpus
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,
@@ -222,7 +222,7 @@ def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, re
 def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
     # These runs read the standard library of Python 3.11, which need not be installed. Their times do not depend on it.
     for file in Path("buckets").glob("rank=*/environment.json"):
-        file.write_text(json.dumps(json.loads(file.read_text()) | {"data_sha256": load_corpus("stdlib").sha256}))
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"data_sha256": load_corpus("stdlib").digest.sha256}))
     before = snapshot("buckets", "rank=*/**/*")
     cli(COMMANDS["buckets"])
     assert snapshot("buckets", "rank=*/**/*") == before

@@ -4,7 +4,7 @@ import pytest
 
 import simdist
 from simdist.errors import InputError
-from simdist.workloads.data import corpus
+from simdist.workloads.data import corpus_loading
 
 SCENARIO = {
     "steps": 4,
@@ -18,10 +18,10 @@ SCENARIO = {
 def use_library(monkeypatch):
     def use(folder):
         monkeypatch.setenv("SIMDIST_STDLIB", str(folder))
-        corpus._load_sources.cache_clear()
+        corpus_loading._load_sources.cache_clear()
 
     yield use
-    corpus._load_sources.cache_clear()
+    corpus_loading._load_sources.cache_clear()
 
 
 @pytest.fixture
@@ -61,4 +61,4 @@ def test_a_sweep_is_repeated_with_the_library_that_it_started_on(tmp_path, use_l
 def test_a_folder_that_is_no_library_is_refused(tmp_path, use_library):
     use_library(tmp_path)
     with pytest.raises(InputError, match=r"SIMDIST_STDLIB: .* expected a folder with os\.py"):
-        corpus.load_corpus("stdlib")
+        corpus_loading.load_corpus("stdlib")

@@ -23,8 +23,8 @@ from simdist.settings.units import parse_rate, parse_size, parse_time
 from simdist.studies.loading import load_study
 from simdist.timing.compute import stragglers
 from simdist.timing.compute.profiles import read_profile
-from simdist.workloads.data.corpus import load_corpus
-from simdist.workloads.data.corpus_files import read_corpus_files
+from simdist.workloads.data.corpus_loading import load_corpus
+from tests.workloads.corpora import read_corpus
 
 
 @pytest.fixture
@@ -218,23 +218,23 @@ LINES = '{"Text": "Öl"}\n\n{"Text": "two"}\n'
 def test_json_rows(save, name, data, format):
     path = save(name, data)
     for source in (path, path.parent):
-        assert read_corpus_files(source, "corpus", format).training.tobytes().decode() == "Öl\ntwo\n"
+        assert read_corpus(f"file:{source}", format).tokens.numpy().tobytes().decode() == "Öl\ntwo\n"
 
 
 def test_string_arrays_and_parquet_headings(save, tmp_path):
     pq.write_table(pa.table({"TEXT": ["a", "b"]}), tmp_path / "a.PARQUET")
     for path in (tmp_path / "a.PARQUET", save("a.json", '["a", "b"]')):
-        assert read_corpus_files(path, "corpus", "auto").training.tobytes() == b"a\nb\n"
+        assert read_corpus(f"file:{path}", "auto").tokens.numpy().tobytes() == b"a\nb\n"
 
 
 def test_raw_json_is_never_trained_on_silently(save):
     path = save("a.json", '[{"body": "a"}]')
     with pytest.raises(InputError, match=r"row 1.*workload.fields={text: body}"):
         load_corpus(f"file:{path}")
-    assert "workload.field" in read_corpus_files(path.parent, "corpus", "auto").notes[-1]
-    assert "workload.field" in read_corpus_files(save("b.json", f'{{"data": {ARRAY}}}'), "corpus", "auto").notes[-1]
-    verbatim = read_corpus_files(path, "corpus", "text")
-    assert (verbatim.training.tobytes(), verbatim.notes) == (path.read_bytes(), ())
+    assert "workload.field" in read_corpus(f"file:{path.parent}", "auto").notes[-1]
+    assert "workload.field" in read_corpus("file:" + str(save("b.json", f'{{"data": {ARRAY}}}'))).notes[-1]
+    verbatim = read_corpus(f"file:{path}", "text")
+    assert (verbatim.tokens.numpy().tobytes(), verbatim.notes) == (path.read_bytes(), ())
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from simdist.workloads import ByteGPT
 from simdist.workloads.byte_gpt import ByteGPTTask, _attend
-from simdist.workloads.data.corpus import load_corpus
+from simdist.workloads.data.corpus_loading import load_corpus
 from simdist.workloads.decoder_blocks import apply_rotary
 
 CPU = torch.device("cpu")

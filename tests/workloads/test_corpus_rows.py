@@ -16,7 +16,7 @@ from pyarrow import parquet
 
 from simdist.errors import InputError
 from simdist.workloads import ByteGPT
-from simdist.workloads.data.corpus import Corpus, load_corpus
+from tests.workloads.corpora import Contents, read_corpus
 
 #: as ``datasets`` gets them from a text file: without the ends of lines, or (wikitext) with them
 LINES = ["First line.", "Zweite, mit Öl.\n", "", 'The last has "quotes"\tand a tab.'] * 20
@@ -59,8 +59,8 @@ def saved(folder: Path, rows: Rows) -> Path:
     return folder
 
 
-def read(path: Path, format: str = "auto", **more: Any) -> Corpus:
-    return load_corpus(f"file:{path}", format, **more)
+def read(path: Path, format: str = "auto", **more: Any) -> Contents:
+    return read_corpus(f"file:{path}", format, **more)
 
 
 @pytest.mark.parametrize(
@@ -221,4 +221,4 @@ def test_a_field_that_nothing_has_is_refused(tmp_path: Path) -> None:
     with pytest.raises(InputError, match=r"workload\.field 'content'.*no rows"):
         read(tmp_path / "book.txt", field="content")
     with pytest.raises(InputError, match=r"workload\.field 'content'.*'stdlib'"):
-        load_corpus("stdlib", field="content")
+        read_corpus("stdlib", field="content")

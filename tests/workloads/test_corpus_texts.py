@@ -19,17 +19,17 @@ from hypothesis import strategies as st
 
 from simdist.errors import InputError
 from simdist.workloads.data import file_lists
-from simdist.workloads.data.corpus import load_corpus
+from tests.workloads.corpora import read_corpus
 
 ENGLISH = b"the quick brown fox jumps over the lazy dog. " * 20
 
 
 def text_of(path: Path | str, format: str = "auto") -> bytes:
-    return bytes(load_corpus(f"file:{path}", format).tokens.tolist())
+    return bytes(read_corpus(f"file:{path}", format).tokens.tolist())
 
 
 def note_of(path: Path | str, format: str = "auto") -> str:
-    (note,) = load_corpus(f"file:{path}", format).notes
+    (note,) = read_corpus(f"file:{path}", format).notes
     return note
 
 
@@ -110,7 +110,7 @@ def test_what_is_no_text_is_refused_by_its_real_reason_with_the_way_out(
 ) -> None:
     (tmp_path / "file").write_bytes(data)
     with pytest.raises(InputError) as refused:
-        load_corpus(f"file:{tmp_path}/file", format)
+        read_corpus(f"file:{tmp_path}/file", format)
     message = str(refused.value)
     assert f"'file:{tmp_path}/file'" in message
     assert f"({reason}" in message
@@ -122,11 +122,11 @@ def test_what_is_no_file_is_refused_and_never_waited_for(tmp_path: Path) -> None
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "loop").symlink_to("loop")
     with pytest.raises(InputError, match=r"regular files: 1 \(pipe\)"):
-        load_corpus(f"file:{tmp_path}/pipe")
+        read_corpus(f"file:{tmp_path}/pipe")
     with pytest.raises(InputError, match=r"regular files: 1 \(zero"):
-        load_corpus("file:/dev/zero")
+        read_corpus("file:/dev/zero")
     with pytest.raises(InputError, match="no such file"):
-        load_corpus(f"file:{tmp_path}/loop")
+        read_corpus(f"file:{tmp_path}/loop")
 
 
 # -- folders ----------------------------------------------------------------------------------------------------------
@@ -151,12 +151,12 @@ def test_a_folder_is_read_in_the_order_of_its_names_hashes(names: set[str]) -> N
 
 def test_files_of_one_folder_are_spread_over_both_parts(tmp_path: Path) -> None:
     fill(tmp_path, {f"{folder}/{i:02}.txt": folder.encode() * 100 for folder in "ab" for i in range(50)})
-    corpus = load_corpus(f"file:{tmp_path}")
+    corpus = read_corpus(f"file:{tmp_path}")
     shares = [float((part == ord("a")).double().mean()) for part in (corpus.training, corpus.validation)]
     assert all(0.2 < share < 0.8 for share in shares)
     copy = fill(tmp_path / "elsewhere", {path.relative_to(tmp_path).as_posix(): path.read_bytes()
                                          for path in sorted(tmp_path.rglob("*.txt"), reverse=True)})  # fmt: skip
-    assert load_corpus(f"file:{copy}").sha256 == corpus.sha256
+    assert read_corpus(f"file:{copy}").sha256 == corpus.sha256
 
 
 def test_what_a_folder_leaves_out_is_said_with_the_reason(tmp_path: Path) -> None:
@@ -209,7 +209,7 @@ def test_files_that_may_not_be_read_are_left_out_and_told(tmp_path: Path, monkey
     assert text_of(tmp_path) == b"text"
     assert "Permission denied: 1 (b.txt)" in note_of(tmp_path)
     with pytest.raises(InputError, match=r"b\.txt'.*Permission denied"):
-        load_corpus(f"file:{tmp_path}/b.txt")
+        read_corpus(f"file:{tmp_path}/b.txt")
 
 
 @pytest.mark.parametrize(
@@ -225,7 +225,7 @@ def test_a_folder_of_which_nothing_is_left_says_why(
     tmp_path: Path, files: dict[str, bytes], format: str, message: str
 ) -> None:
     with pytest.raises(InputError, match=message):
-        load_corpus(f"file:{fill(tmp_path, files)}", format)
+        read_corpus(f"file:{fill(tmp_path, files)}", format)
 
 
 def test_a_format_is_that_of_all_files_of_a_folder(tmp_path: Path) -> None:
@@ -242,9 +242,9 @@ def test_a_pattern_means_the_files_that_fit(tmp_path: Path) -> None:
     fill(tmp_path, {"a/one.txt": b"one", "b/two.txt": b"two", "b/three.md": b"three"})
     assert sorted(text_of(f"{tmp_path}/*/*.txt")) == sorted(b"onetwo")
     assert sorted(text_of(f"{tmp_path}/**/*")) == sorted(b"onetwothree")
-    assert load_corpus(f"file:{tmp_path}/**/*").sha256 == load_corpus(f"file:{tmp_path}").sha256
+    assert read_corpus(f"file:{tmp_path}/**/*").sha256 == read_corpus(f"file:{tmp_path}").sha256
     with pytest.raises(InputError, match="no such file or folder"):
-        load_corpus(f"file:{tmp_path}/*.txt")
+        read_corpus(f"file:{tmp_path}/*.txt")
     # a name is a name before it is a pattern
     assert text_of(fill(tmp_path, {"[a].txt": b"four"}) / "[a].txt") == b"four"
 
@@ -264,7 +264,7 @@ def test_names_of_bytes_that_are_no_text_are_no_trouble(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["{}.txt", "wiki.{}.tokens", "TinyStories-{}.txt", "{}/0.txt"])
 def test_files_that_all_say_their_part_are_the_parts(tmp_path: Path, name: str) -> None:
     fill(tmp_path, {name.format(part): part.encode() for part in ("train", "valid", "test")})
-    corpus = load_corpus(f"file:{tmp_path}")
+    corpus = read_corpus(f"file:{tmp_path}")
     assert bytes(corpus.training.tolist()) == b"train"
     assert bytes(corpus.validation.tolist()) == b"valid"
     (note,) = corpus.notes
@@ -297,7 +297,7 @@ def test_what_lies_beside_the_parts_does_not_mix_them(
         names = ("trainval.txt", "", "test.txt")
     fill(tmp_path, {name: data for name, data in zip(names, PARTS.values(), strict=True) if name})
     fill(tmp_path, dict.fromkeys(beside, b"about"))
-    corpus = load_corpus(f"file:{tmp_path}")
+    corpus = read_corpus(f"file:{tmp_path}")
     assert set(corpus.training.tolist()) == {ord("a")}
     assert set(corpus.validation.tolist()) == {ord("b" if names[1] else "a")}
     (note,) = corpus.notes
@@ -306,17 +306,17 @@ def test_what_lies_beside_the_parts_does_not_mix_them(
 
 
 def test_a_file_called_validation_is_never_trained_on(tmp_path: Path) -> None:
-    corpus = load_corpus(f"file:{fill(tmp_path, {'input.txt': b'a' * 500, 'val.txt': b'b' * 90})}")
+    corpus = read_corpus(f"file:{fill(tmp_path, {'input.txt': b'a' * 500, 'val.txt': b'b' * 90})}")
     assert (set(corpus.training.tolist()), set(corpus.validation.tolist())) == ({ord("a")}, {ord("b")})
 
 
 def test_files_that_may_be_parts_or_not_have_to_be_told(tmp_path: Path) -> None:
     fill(tmp_path, {f"{part}.txt": data for part, data in PARTS.items()} | {"more.txt": b"d" * 100, "README": b"about"})
     with pytest.raises(InputError, match=r"no split \(more\.txt\).*workload\.parts: named.*parts: joined"):
-        load_corpus(f"file:{tmp_path}")
-    named = load_corpus(f"file:{tmp_path}", parts="named")
+        read_corpus(f"file:{tmp_path}")
+    named = read_corpus(f"file:{tmp_path}", parts="named")
     assert (len(named.training), len(named.validation)) == (500, 300)
-    joined = load_corpus(f"file:{tmp_path}", parts="joined")
+    joined = read_corpus(f"file:{tmp_path}", parts="joined")
     assert len(joined.tokens) == 1_105
     assert len(joined.validation) == 110
     assert named.sha256 != joined.sha256
@@ -333,10 +333,10 @@ def test_files_that_may_be_parts_or_not_have_to_be_told(tmp_path: Path) -> None:
     ],
 )
 def test_words_that_happen_to_be_in_names_are_no_parts(tmp_path: Path, names: tuple[str, ...]) -> None:
-    corpus = load_corpus(f"file:{fill(tmp_path, dict.fromkeys(names, b'x' * 50))}")
+    corpus = read_corpus(f"file:{fill(tmp_path, dict.fromkeys(names, b'x' * 50))}")
     assert len(corpus.validation) == len(names) * 5
     with pytest.raises(InputError, match=r"workload\.parts: named.*parts: auto"):
-        load_corpus(f"file:{tmp_path}", parts="named")
+        read_corpus(f"file:{tmp_path}", parts="named")
 
 
 # -- data that is no text as it is -------------------------------------------------------------------------------------
@@ -358,7 +358,7 @@ def test_what_describes_the_data_is_not_trained_on_in_their_place(
 ) -> None:
     fill(tmp_path, {name: data, "prepare.py": b"import tiktoken\n" * 20})
     with pytest.raises(InputError, match=rf"non-text.*{name}.*{format}.*workload\.format: text"):
-        load_corpus(f"file:{tmp_path}")
+        read_corpus(f"file:{tmp_path}")
     assert text_of(tmp_path, "text") == b"import tiktoken\n" * 20
 
 
@@ -385,4 +385,4 @@ def test_an_encoding_that_takes_any_bytes_is_held_against_them(
 ) -> None:
     (tmp_path / "text").write_bytes(data)
     with pytest.raises(InputError, match=message):
-        load_corpus(f"file:{tmp_path}/text", format)
+        read_corpus(f"file:{tmp_path}/text", format)

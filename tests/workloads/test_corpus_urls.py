@@ -10,7 +10,7 @@ import pytest
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.workloads.data.corpus import load_corpus
+from tests.workloads.corpora import read_corpus
 
 
 @pytest.mark.parametrize("name", ["books", "books/a.txt", "tokens.npy"])
@@ -20,13 +20,13 @@ def test_it_is_the_same_corpus(tmp_path: Path, name: str) -> None:
         (tmp_path / "books" / book).write_text(f"a line of {book}\n" * 50)
     np.save(tmp_path / "tokens.npy", np.arange(500, dtype=np.int32))
     fsspec.filesystem("memory").put(str(tmp_path), str(tmp_path), recursive=True)
-    here, there = (load_corpus(f"{where}{tmp_path}/{name}") for where in ("file:", "memory://"))
+    here, there = (read_corpus(f"{where}{tmp_path}/{name}") for where in ("file:", "memory://"))
     assert there.sha256 == here.sha256
     assert there.tokens.equal(here.tokens)
 
 
 def test_nothing_there_is_refused_and_readers_fetch_nothing() -> None:
     with pytest.raises(InputError, match=r"'memory://no/such'.*empty"):
-        load_corpus("memory://no/such")
+        read_corpus("memory://no/such")
     with block_scenario_imports({}), pytest.raises(InputError, match="does not fetch"):
-        load_corpus("memory://no/such")
+        read_corpus("memory://no/such")

@@ -14,7 +14,8 @@ from simdist import Scenario
 from simdist.errors import InputError
 from simdist.scenario.overrides import override
 from simdist.workloads import ByteGPT, Partition
-from simdist.workloads.data.corpus import load_corpus, tokenize_corpus
+from simdist.workloads.data.corpus import tokenize_corpus
+from simdist.workloads.data.corpus_loading import load_corpus
 from simdist.workloads.data.dataset_partition import split_dataset
 from simdist.workloads.data.shard_assignment import assign_items, encode_groups
 from simdist.workloads.data.windows import WindowSampler
@@ -109,8 +110,8 @@ def test_text_shards_are_the_training_split_with_whole_pieces(tmp_path, kind, se
     write_corpus(tmp_path, kind)
     corpus, shards = divide(tmp_path, settings)
     parts, record = read_all(shards), shards.describe()
-    assert np.array_equal(np.sort(np.concatenate(parts)), np.sort(corpus.training.numpy()))
-    assert corpus.sha256 == load_corpus(f"file:{tmp_path}").sha256
+    assert np.array_equal(np.sort(np.concatenate(parts)), np.sort(corpus.training.tokens.numpy()))
+    assert corpus.digest == load_corpus(f"file:{tmp_path}").digest
     assert record["by"] == by
     assert [sum(shard["shares"]) for shard in record["shards"]] == pytest.approx([1] * 3, abs=1e-4)
     assert divide(tmp_path, settings)[1].describe() == record
@@ -134,7 +135,7 @@ def test_windows_cover_their_shard_and_stay_inside_it(tmp_path):
 def test_tokenized_shards_hold_the_same_documents(tmp_path):
     write_corpus(tmp_path, "jsonl")
     _, text = divide(tmp_path, {"name": "source"})
-    _, tokens = divide(tmp_path, {"name": "source"}, tokenize=lambda x: np.array([*x.replace("\n", "").encode()]))
+    _, tokens = divide(tmp_path, {"name": "source"}, tokenize=lambda x: np.array([*x[0].replace("\n", "").encode()]))
     assert [*map(list_documents, read_all(tokens))] == [*map(list_documents, read_all(text))]
     assert tokens.unit == "tokens"
     assert (tokens.lengths < text.lengths).all()

@@ -14,6 +14,7 @@ from simdist.scenario.overrides import override, parse_set
 from simdist.workloads import ByteGPT, Decoder, Transformers
 from simdist.workloads.data.corpus import Corpus
 from simdist.workloads.data.records import holds_records
+from tests.workloads.corpora import to_contents
 from tests.workloads.test_corpus_rows import arrow_file, arrow_stream
 from tests.workloads.test_records import CPU, LLAMA, TURNS, write
 
@@ -220,10 +221,12 @@ def test_mapping_that_does_not_fit_the_records_is_rejected(rows, fields, match, 
         load(save(*rows), fields)
 
 
-@pytest.mark.parametrize("name", ["book.txt", "missing.jsonl"])
-def test_mapping_without_rows_is_rejected(name, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "message"), [("book.txt", r"workload\.fields.*book"), ("gone.jsonl", "gone.*no such")]
+)
+def test_mapping_without_rows_is_rejected(name, message, tmp_path):
     (tmp_path / "book.txt").write_text("words")
-    with pytest.raises(InputError, match=rf"workload\.fields.*{name}"):
+    with pytest.raises(InputError, match=message):
         load(f"file:{tmp_path}/{name}", QA)
 
 
@@ -289,7 +292,7 @@ def test_error_proposes_text_if_nothing_else_is_content(row, save):
     workload = Transformers(model="llama", corpus=save(row))
     with pytest.raises(InputError) as caught:
         workload._read_corpus()
-    assert bytes(paste(str(caught.value), workload)._read_corpus().tokens.tolist()) == b"T\n"
+    assert bytes(to_contents(paste(str(caught.value), workload)._read_corpus()).tokens.tolist()) == b"T\n"
 
 
 def test_note_proposes_a_role_for_a_dropped_context(save):
@@ -314,10 +317,10 @@ def test_text_beside_records_is_still_text_with_a_note(others, expected, name, t
         pd.DataFrame([row]).to_parquet(path)
     workload = Transformers(model="llama", corpus=f"file:{path}")
     corpus = workload._read_corpus()
-    assert bytes(corpus.tokens.tolist()) == b"T\n"
+    assert bytes(to_contents(corpus).tokens.tolist()) == b"T\n"
     assert summarize(paste(corpus.notes[0], workload)._read_corpus().training[0]) == expected
     confirmed = load(f"file:{path}", {"text": "text"})
-    assert confirmed.sha256 == corpus.sha256
+    assert confirmed.digest == corpus.digest
     assert not confirmed.notes
 
 

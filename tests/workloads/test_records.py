@@ -206,7 +206,7 @@ def test_text_is_tokenized_again_only_after_a_change_or_damage(tmp_path, monkeyp
 
     def tokenize(letter):
         cached = token_cache.cache_tokens(lambda text: np.array([next(calls)], np.int32), tokenizer, "1")
-        return cached(letter * token_cache.MIN_CHARS).item()
+        return cached([letter * token_cache.MIN_CHARS]).item()
 
     assert [*map(tokenize, "aba")] == [0, 1, 0]
     tokenizer.add_tokens(["aa"])

@@ -13,7 +13,7 @@ from simdist.optimizers import AdamW
 from simdist.scenario import MeshSettings
 from simdist.workloads import ByteGPT, ModuleWorkload
 from simdist.workloads.byte_gpt import ByteGPTTask
-from simdist.workloads.data.corpus import load_corpus
+from simdist.workloads.data.corpus_loading import load_corpus
 
 SMALL = ByteGPT(width=16, depth=1, heads=2, context=8, batch=1, validation_batches=1)
 FULL = ByteGPT(width=128, depth=5, heads=4, context=64, batch=8, validation_batches=1)
@@ -35,7 +35,7 @@ def small_model() -> nn.Module:
 
 def _windows(settings: ByteGPT) -> TensorDataset:
     length, count = settings.context + 1, 20_000
-    text: Tensor = load_corpus("stdlib").training[: count * length].long()
+    text: Tensor = torch.tensor(load_corpus("stdlib").training.tokens.numpy()[: count * length]).long()
     return TensorDataset(text.unflatten(0, (count, length)))
 
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from simdist.workloads.data.shards import DataShards, Indices
+from simdist.workloads.data.index_sampler import Indices
+from simdist.workloads.data.shards import DataShards
 from simdist.workloads.rng import seed_from_key
 
 #: Slot numbers set aside for the examples of one micro-batch, which are loaded one by one with their own random seeds.

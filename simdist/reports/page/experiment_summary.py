@@ -11,6 +11,7 @@ from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.conditions import TIMING, summarize_differences
 from simdist.reports.compare.privacy import describe_privacy
 from simdist.reports.summary_tables.timing_settings import list_taken_buckets
+from simdist.settings.units import format_epochs
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.imported_losses import describe_files
 from simdist.storage.labels import LABEL_DEFINITIONS, display_name, format_setting, join_words, rate_label
@@ -21,7 +22,7 @@ from simdist.storage.stored_mesh import get_mesh_shape
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
 _RANK_KEYS = ("optimizer.rank", "optimizer.rank_fraction", "compression.replicas.rank", "compression.shards.rank")
-_CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sources"}
+_CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sources", "fineweb": "FineWeb"}
 
 
 def describe_experiment(comparison: Comparison) -> dict[str, str]:
@@ -76,7 +77,10 @@ def _describe_scenarios(comparison: Comparison, settings: Sequence[Mapping[str, 
     summaries = [run.summary for run in comparison.shown_runs if "global_batch" in run.summary]
     sizes = sorted({(one["global_batch"], one.get("batch_unit", "")) for one in summaries})
     batches = f"global batch {_list_values(f'{size:,} {unit}'.strip() for size, unit in sizes)}" if sizes else ""
-    data = [_list_values(map(_describe_data, settings)), divided, batches, _count(steps, "step"), _count(seeds, "seed")]
+    epochs = {one.summary.get("epochs") or 0 for run in comparison.shown_runs for one in (run, *run.budgets)}
+    repeats = f"{'up to ' * (len(epochs) > 1)}{format_epochs(max(epochs))}" if max(epochs) > 1 else ""
+    data = [_list_values(map(_describe_data, settings)), divided, batches]
+    data += [_count(steps, "step"), repeats, _count(seeds, "seed")]
     return {
         "Model": _describe_models(settings),
         "Data": ", ".join(filter(None, data)),

@@ -16,4 +16,6 @@ can continue with other losses. These older results need care:
   and its former number of replicas.
 - Before 0.10.0, NorMuon and Dion3 did not know transposed weights, as in GPT-2. Their distributed checkpoints must be
   converted with ``dcp_to_torch_save``.
+- Before 0.11.0, a raw ``workload.format`` read the headers of TinyLlama's and LitData's chunks as tokens. Such a run
+  opens and retimes, but cannot be resumed.
 """

@@ -31,7 +31,14 @@ _CHANGED_DEFAULTS: dict[int, dict[str, Any]] = {
         ".matrices": "whole",
         "network.trace.link": None,
     },
-    9: {},
+    9: {
+        "workload.sampling": "shuffled",
+        "workload.holdout": "spread",
+        "workload.families": "one",
+        "workload.separate_documents": True,
+        "workload.validation_batches": "auto",
+        ".validation_batches": 128,  # of a module
+    },
 }
 
 
@@ -66,7 +73,7 @@ def find_former_defaults(
     for key, value in stored.items():
         defaults = [default for end, default in changed.items() if key.endswith(end)]
         name = f"{key.rpartition('.')[0]}.name"
-        if defaults and key in given and given[key] == defaults[0] != value and stored.get(name) == given.get(name):
+        if key in given and given[key] in defaults and given[key] != value and stored.get(name) == given.get(name):
             former[key] = value
     if had_fixed_network and _differ_in_default_gpu(stored.get(COLLECTIVES_KEY), given.get(COLLECTIVES_KEY)):
         former[COLLECTIVES_KEY] = stored[COLLECTIVES_KEY]

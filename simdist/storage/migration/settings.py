@@ -27,6 +27,14 @@ _VALIDATION_BATCH = 8
 _CASTS = (None, "fp64", "fp32", "bf16", "fp16")
 #: Format 2 trained only the decoder of the models with such a name, and later formats mark their runs.
 _ENCODER_DECODERS = re.compile("bart|blenderbot|marian|opus-mt|mvp|pegasus|prophetnet", re.IGNORECASE)
+_FORMER_CORPUS_SETTINGS = {"sampling": "replacement", "validation": None, "families": "all", "holdout": "end"}
+#: The settings that format 9 added, by keys that a workload has always stored. A user's subclass has another name.
+_FORMER_DATA_SETTINGS: tuple[tuple[set[str], dict[str, Any]], ...] = (
+    ({"corpus", "validation_batches", "heads", "mlp"}, _FORMER_CORPUS_SETTINGS),
+    ({"corpus", "validation_batches", "pretrained", "roles"}, _FORMER_CORPUS_SETTINGS | {"separate_documents": False}),
+    ({"dataset", "validation_batches", "validation_fraction", "roles"}, {"sampling": "replacement"}),
+    ({"hidden", "depth", "validation_batches", "repeat", "images"}, {"sampling": "replacement"}),
+)
 _H100_LIKE_DEVICES = ("h100", "h200", "cpu-core")
 _REMOVED_KEYS = {"compute": ("fit",), "network": ("ideal_owners", "host_bandwidth")}
 
@@ -151,6 +159,16 @@ def keep_nccl_gpu(settings: dict[str, Any]) -> None:
         name, arguments = parse_call("collectives", str(network.get("collectives")))
         if name == "nccl" and "gpu" not in arguments:
             network["collectives"] = format_call(name, {**arguments, "gpu": "h100"})
+
+
+def keep_data_order(settings: dict[str, Any]) -> None:
+    """Keep sampling with replacement, all files of a corpus, validation on its end, and unmarked documents."""
+    workload = get_section(settings, "workload")
+    for marks, former in _FORMER_DATA_SETTINGS:
+        if workload.keys() >= marks:
+            workload.update(former | workload)
+    if "holdout" in workload and ":" not in str(workload.get("corpus")):  # these two apply only to the user's files
+        workload |= {"families": "one", "holdout": "spread"}
 
 
 def drop_removed_keys(data: Any) -> None:

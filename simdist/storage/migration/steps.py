@@ -31,6 +31,7 @@ STEPS: tuple[tuple[int, Kind, Callable[[dict[str, Any]], None]], ...] = (
     (8, "environment", settings.upgrade_former_meshes),
     (8, "summary", settings.upgrade_former_meshes),
     (8, "pickle", torch_optimizers.add_missing_attributes),
+    (9, "settings", settings.keep_data_order),
     (9, "environment", records.keep_first_format),
     # By checkpoint format. Format 6 has its timing revision only since 0.10.0.
     (3, "checkpoint", checkpoint_manifests.recover_scenario),

@@ -10,15 +10,20 @@ from simdist.errors import InputError
 from simdist.files.record_readers import RowIndex
 from simdist.machine.limits import check_memory
 from simdist.settings.units import format_size
-from simdist.workloads.data.corpus_formats import has_rows, read_corpus_text, suggest_remedy
+from simdist.workloads.data.corpus_formats import UNUSUAL_SUFFIX_REASON, has_rows, read_corpus_text, suggest_remedy
 from simdist.workloads.data.file_lists import FileEntry, FileListing, SkippedFiles, shuffle_key
 from simdist.workloads.data.raw_tokens import RAW_FORMATS, read_raw_tokens
-from simdist.workloads.data.split_detection import is_metadata_file, split_of
-from simdist.workloads.data.text_files import POSSIBLE_DATA_REASONS, NotTextError
+from simdist.workloads.data.split_detection import has_metadata_word, is_metadata_file, split_of
+from simdist.workloads.data.text_files import POSSIBLE_DATA_REASONS, NotTextError, is_text
+from simdist.workloads.data.token_families import Families, create_kinds_error
 from simdist.workloads.data.token_files import Tokens, is_token_file, read_tokens
 
 #: Suffixes of raw token files in a folder.
-_RAW_SUFFIXES = (".bin", ".npy")
+_RAW_SUFFIXES = (".bin", ".npy", ".ds")
+#: The tokens of a text take at least this share of its size, even if it is stored with metadata.
+_MIN_TOKENIZED_SHARE = 0.05
+#: Number of leading bytes that tell text from binary data.
+_HEAD_BYTES = 1 << 16
 #: Shard names of Hugging Face ``datasets``, such as ``train-00000-of-00004``.
 _SHARD = re.compile(r"(.*)-\d{5}-of-(\d{5})")
 
@@ -30,32 +35,79 @@ class LoadedFile(NamedTuple):
     data: Tokens
 
 
-def read_listing(
-    listing: FileListing, spec: str, format: str, field: str, index: RowIndex | None = None
-) -> tuple[list[LoadedFile], list[LoadedFile]]:
-    """Read all files in ``listing`` and return (text files, token files).
+def read_token_files(listing: FileListing, spec: str, format: str, families: Families) -> list[LoadedFile] | None:
+    """Map the token files in ``listing`` in name order, or return None if its files are to be read as text.
 
-    Text files are ordered by the hash of their names, and token files by name. Unusable files are added to
-    ``listing.skipped``, and rows to ``index``.
+    The other files are added to ``listing.skipped``.
+
+    Raises:
+        InputError: If another file could be the data as well.
+    """
+    if format not in ("auto", "tokens", *RAW_FORMATS):
+        return None
+    with_header: list[FileEntry] = []
+    others: list[FileEntry] = []
+    unreadable = SkippedFiles()
+    for member in listing.members:
+        if format in RAW_FORMATS and listing.is_folder and not _has_raw_suffix(member):
+            listing.skipped.add(UNUSUAL_SUFFIX_REASON, member.name)
+            continue
+        try:
+            (with_header if is_token_file(member.path) else others).append(member)
+        except OSError as error:
+            unreadable.add(f"unreadable: {error.strerror}", member.name)
+    if format == "auto" and not with_header:
+        return None
+    listing.skipped.names |= unreadable.names
+    if with_header:
+        _check_one_kind(with_header, others, spec, format, families)
+    if format in RAW_FORMATS:
+        return [LoadedFile(member, read_raw_tokens(member.path, format)) for member in (*with_header, *others)]
+    for member in others:
+        listing.skipped.add("without a token header", member.name)
+    return [LoadedFile(member, read_tokens(member.path)) for member in with_header]
+
+
+def _has_raw_suffix(member: FileEntry) -> bool:
+    return member.path.suffix.lower() in _RAW_SUFFIXES
+
+
+def _check_one_kind(
+    with_header: list[FileEntry], others: list[FileEntry], spec: str, format: str, families: Families
+) -> None:
+    """Raise InputError if files with a token header may only accompany the data, which is among ``others``."""
+    size = sum(member.path.stat().st_size for member in with_header)
+    texts: list[FileEntry] = []
+    binary: list[FileEntry] = []
+    for member in others:
+        if not 0 < member.path.stat().st_size < size or not has_metadata_word(member.name):
+            with member.path.open("rb") as file:
+                (texts if is_text(file.read(_HEAD_BYTES)) else binary).append(member)
+    rivals = [member for member in binary if format != "tokens" or _has_raw_suffix(member)]
+    if rivals and families == "one":
+        raise create_kinds_error(spec, with_header, rivals, format)
+    if texts and format == "auto":
+        raise InputError(
+            f"got corpus {spec!r} with both text files ({texts[0].name}, ...) and token files "
+            f"({with_header[0].name}, ...); expected workload.format: tokens, text or rows to choose between them"
+        )
+
+
+def read_text_files(
+    listing: FileListing, spec: str, format: str, field: str, index: RowIndex, families: Families
+) -> list[LoadedFile]:
+    """Read the text and tabular files in ``listing``, ordered by the hash of their names.
+
+    Unusable files are added to ``listing.skipped``, and rows to ``index``.
     """
     texts: list[LoadedFile] = []
     rows: list[LoadedFile] = []
-    tokens: list[LoadedFile] = []
     #: Non-text files that may be the intended data, grouped by rejection reason.
     possible_data = SkippedFiles()
     total_bytes = 0
     for member in listing.members:
         try:
-            if format in RAW_FORMATS:
-                if listing.is_folder and member.path.suffix.lower() not in _RAW_SUFFIXES:
-                    listing.skipped.add("not named .bin or .npy", member.name)
-                else:
-                    tokens.append(LoadedFile(member, read_raw_tokens(member.path, format)))
-            elif format in ("auto", "tokens") and is_token_file(member.path):
-                tokens.append(LoadedFile(member, read_tokens(member.path)))
-            elif format == "tokens":
-                listing.skipped.add("without a token header", member.name)
-            elif has_rows(member.path, format, field, listing.is_folder):
+            if has_rows(member.path, format, field, listing.is_folder):
                 if fnmatch(member.path.name, "cache-*.arrow"):  # derived data cached by Dataset.map and similar methods
                     listing.skipped.add("Hugging Face datasets cache files", member.name)
                     continue
@@ -80,8 +132,9 @@ def read_listing(
         texts = []
     texts += rows
     if format == "auto" and texts and possible_data:
-        _check_skipped_data(listing, spec, possible_data, sum(len(entry.data) for entry in texts), rows=bool(rows))
-    return sorted(texts, key=lambda entry: shuffle_key(entry.member)), tokens
+        read = sum(len(entry.data) for entry in texts)
+        _check_skipped_data(listing, spec, possible_data, read, bool(rows), families)
+    return sorted(texts, key=lambda entry: shuffle_key(entry.member))
 
 
 def check_saved_once(names: list[str], spec: str) -> None:
@@ -117,18 +170,21 @@ def _skip_metadata(texts: list[LoadedFile], rows: list[LoadedFile], spec: str, l
         left_out.add("metadata of tabular files", entry.member.name)
 
 
-def _check_skipped_data(listing: FileListing, spec: str, possible_data: SkippedFiles, read: int, rows: bool) -> None:
+def _check_skipped_data(
+    listing: FileListing, spec: str, possible_data: SkippedFiles, read: int, rows: bool, families: Families
+) -> None:
     """Avoid training on a README when the real data in the folder is compressed or consists of raw tokens.
 
     Raises:
-        InputError: If the skipped files are at least as large as the text that was read (``read`` bytes), or one of
-            them is named like a split (``train.bin``).
+        InputError: If the skipped files are at least as large as the text that was read (``read`` bytes), one of
+            them is named like a split (``train.bin``), or they may be the tokens of that text.
     """
     sizes = {member.name: member.path.stat().st_size for member in listing.members}
     names = [name for names in possible_data.names.values() for name in names]
-    split_files = [name for name in names if name.lower().endswith(_RAW_SUFFIXES) and split_of(name)]
-    if split_files or sum(sizes[name] for name in names) >= read:
-        reason = max(possible_data.names, key=lambda reason: sum(sizes[name] for name in possible_data.names[reason]))
+    raw = [name for name in names if name.lower().endswith(_RAW_SUFFIXES)]
+    may_be_tokenized = families == "one" and sum(sizes[name] for name in raw) >= _MIN_TOKENIZED_SHARE * read
+    if may_be_tokenized or any(map(split_of, raw)) or sum(sizes[name] for name in names) >= read:
+        reason = listing.find_main_reason(possible_data)
         text_format = "rows" if rows else "text"
         raise InputError(
             f"got corpus {spec!r} with {read:,} bytes of text next to non-text files that may be the data "

@@ -4,13 +4,13 @@
 ``format``         Files that are read
 =================  ====================================================================================================
 ``auto``           plain text, text in tabular files (Parquet, Arrow, JSON), or token files with a header (``.npy``,
-                   llm.c shards)
+                   llm.c shards, TinyLlama's chunks)
 ``text``           plain text only, unparsed
 ``rows``           text in tabular files only, including CSV and TSV files that are named directly or by a glob
 ``tokens``         token files with a header only
 ``bytes``          every file, as raw bytes
-``uint16``, ...    raw little-endian ``uint16``, ``uint32``, ``int32`` or ``int64``; in a folder, only ``*.bin``
-                   and ``*.npy``
+``uint16``, ...    raw little-endian ``uint16``, ``uint32``, ``int32`` or ``int64``; in a folder, only ``*.bin``,
+                   ``*.npy`` and ``*.ds``
 ``gzip``, ...      compressed text: ``gzip``, ``bz2``, ``xz``
 an encoding        text in any encoding that Python supports (``utf-16``, ``latin-1``), converted to UTF-8
 =================  ====================================================================================================
@@ -48,6 +48,9 @@ from simdist.workloads.data.text_files import (
 
 #: Default name of the text column in tabular files.
 DEFAULT_TEXT_FIELD = "text"
+
+#: Why a file in a folder is not read as raw tokens.
+UNUSUAL_SUFFIX_REASON = "not named .bin, .npy or .ds"
 
 _FORMATS = ("auto", "text", "rows", "tokens", "bytes", *RAW_FORMATS, *COMPRESSIONS)
 
@@ -110,6 +113,8 @@ def suggest_remedy(reason: str) -> str:
     for encoding, unmarked in MISSING_BOM_REASONS.items():
         if reason == unmarked:
             return f"workload.format: {encoding}-le or {encoding}-be to match its byte order, or text if it is in UTF-8"
+    if reason == UNUSUAL_SUFFIX_REASON:
+        return "a pattern that matches the token files, such as file:PATH/*.tokens"
     if reason == UTF8_REASON:
         return "workload.format: text"
     if reason in ("a Parquet file", "an Arrow file"):

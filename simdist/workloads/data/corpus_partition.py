@@ -15,9 +15,11 @@ import numpy as np
 
 from simdist.errors import InputError
 from simdist.workloads.data.corpus import Corpus
+from simdist.workloads.data.index_sampler import Indices
 from simdist.workloads.data.shard_assignment import assign_items, encode_groups
-from simdist.workloads.data.shards import DataShards, Groups, Indices
+from simdist.workloads.data.shards import DataShards, Groups
 from simdist.workloads.data.token_files import Tokens
+from simdist.workloads.data.token_sequence import TokenSequence, locate_in_ranges
 from simdist.workloads.partition import Partition
 
 #: Fields that name a file's place in the corpus, unless the records have such a column.
@@ -60,7 +62,7 @@ def split_corpus(
         InputError: If the corpus lacks the files, documents or sources that ``partition`` needs, or is too short.
     """
     text, tokenize = corpus.origin or (corpus, None)
-    data = text.training.numpy()
+    data = text.training.tokens
     span = window if tokenize is None else window * _BYTES_PER_TOKEN
     runs = _find_sources(text, partition)
     by_item = partition.name == "iid" or (partition.name == "document" and partition.field is None)
@@ -81,11 +83,9 @@ def split_corpus(
         shifts = bounds[1:][order] - ends
     else:
         # Pieces are known by their byte offsets, so each shard is tokenized separately.
-        shards = []
-        for items in np.split(order, np.searchsorted(owners[order], np.arange(1, count))):
-            pieces = b"".join(data[bounds[item] : bounds[item + 1]].tobytes() for item in items)
-            shards.append(tokenize(pieces.decode(errors="replace")))
-        data, lengths = np.concatenate(shards), np.array([len(tokens) for tokens in shards])
+        pieces = np.stack([starts, bounds[1:]], 1)
+        shards = [tokenize(pieces[owners == shard]) for shard in range(count)]
+        data, lengths = TokenSequence(shards), np.array([len(tokens) for tokens in shards])
         ends, shifts = np.array([len(data)]), np.zeros(1, np.int64)
     if lengths.min() < window:
         raise InputError(
@@ -96,19 +96,19 @@ def split_corpus(
 
     def read(offsets: Indices, slot: int, step: int) -> Any:
         positions = offsets[:, None] + np.arange(window)
-        return to_batch(data[positions + shifts[np.searchsorted(ends, positions, "right")]])
+        return to_batch(data.take(positions + shifts[np.searchsorted(ends, positions, "right")]))
 
     return DataShards(lengths, corpus.unit, window, batch, seed, read, owners, weights, lambda: groups, notes)
 
 
 def _find_sources(corpus: Corpus, partition: Partition) -> _Runs:
     """Return the records with their labels if they have any, and otherwise the files with their names or folders."""
-    files, rows, field = corpus.files, corpus.rows, partition.field
-    if rows is not None and rows.field is not None:
+    files, rows, field = corpus.training.files, corpus.rows, partition.field
+    if rows.field is not None:
         labels = (label for file in files for label in rows.labels.get(file.path, [None]))
-        return _Runs(_find_record_ends(corpus), encode_groups(rows.field, labels))
+        return _Runs(corpus.training.find_document_ends(rows), encode_groups(rows.field, labels))
     if field is not None and field not in _PATH_FIELDS:
-        columns = f"; its records have {', '.join(rows.columns)}" if rows is not None and rows.columns else ""
+        columns = f"; its records have {', '.join(rows.columns)}" if rows.columns else ""
         raise InputError(
             f"workload.partition.field: got {field!r}, which corpus {corpus.name!r} lacks; expected file, folder or "
             f"a column of records{columns}"
@@ -118,39 +118,30 @@ def _find_sources(corpus: Corpus, partition: Partition) -> _Runs:
     tops = [name.removeprefix(parent).lstrip("/").split("/") for name in names]
     by_file = field == "file" or (field is None and partition.name == "file") or all(len(top) == 1 for top in tops)
     groups = encode_groups("file", names) if by_file else encode_groups("folder", (top[0] for top in tops))
-    return _Runs(np.cumsum([file.length for file in files]), groups)
-
-
-def _find_record_ends(corpus: Corpus) -> Indices:
-    """Return the offset at which each record ends. A file without records counts as one."""
-    start, ends = 0, []
-    for file in corpus.files:
-        own = corpus.rows.ends.get(file.path, [file.length]) if corpus.rows is not None else [file.length]
-        ends.append(start + np.minimum(np.asarray(own, np.int64), file.length))
-        start += file.length
-    return np.concatenate(ends)
+    return _Runs(locate_in_ranges(np.cumsum([file.length for file in files]), corpus.training.ranges), groups)
 
 
 def _cut_blocks(corpus: Corpus, count: int, window: int) -> Indices:
     """Return the ends of the pieces that a random division moves: records if there are enough, otherwise blocks."""
-    data, records = corpus.training.numpy(), _find_record_ends(corpus)
-    if corpus.rows is not None and corpus.rows.ends and np.searchsorted(records, len(data)) + 1 >= count:
+    data = corpus.training.tokens
+    records = np.unique(corpus.training.find_document_ends(corpus.rows))
+    if corpus.rows.ends and len(records) >= count:
         return records
     wanted = len(data) // (count * window * _WINDOWS_PER_BLOCK)
     blocks = count * min(max(wanted, _MIN_BLOCKS_PER_SHARD), _MAX_BLOCKS_PER_SHARD)
     cuts = np.arange(1, blocks) * len(data) // blocks
     for _ in range(3 if corpus.unit == "bytes" else 0):
-        cuts -= (data[cuts] & 0xC0 == 0x80) & (cuts > 0)  # do not cut inside a UTF-8 character
+        cuts -= (data.take(cuts) & 0xC0 == 0x80) & (cuts > 0)  # do not cut inside a UTF-8 character
     return cuts
 
 
 def _cut_documents(corpus: Corpus, partition: Partition, count: int) -> Indices:
     """Return the offsets at which documents end: at separators, else records, else files, else paragraphs or lines."""
-    data, separator, records = corpus.training.numpy(), partition.separator, _find_record_ends(corpus)
+    separator = partition.separator
+    records = np.unique(corpus.training.find_document_ends(corpus.rows))
     if separator is not None:
         if isinstance(separator, int):
-            chunks = range(0, len(data), _CHUNK)
-            cuts = np.concatenate([np.flatnonzero(data[at : at + _CHUNK] == separator) + at + 1 for at in chunks])
+            cuts = _find_token(separator, corpus.training.tokens)
         else:
             cuts = _find_matches(re.escape(separator.encode()), corpus)
         if not len(cuts):
@@ -160,7 +151,7 @@ def _cut_documents(corpus: Corpus, partition: Partition, count: int) -> Indices:
                 f"corpus {corpus.name!r}; expected {expected} that ends its documents"
             )
         return np.union1d(cuts, records)
-    if (corpus.rows is not None and corpus.rows.ends) or np.searchsorted(records, len(data)) + 1 >= max(count, 2):
+    if corpus.rows.ends or len(records) >= max(count, 2):
         return records
     if corpus.unit != "bytes":
         raise InputError(
@@ -171,7 +162,17 @@ def _cut_documents(corpus: Corpus, partition: Partition, count: int) -> Indices:
     return paragraphs if len(paragraphs) >= count else _find_matches(rb"\n", corpus)
 
 
+def _find_token(token: int, data: TokenSequence) -> Indices:
+    """Return the offsets that follow each occurrence of a token."""
+    start = 0
+    found = []
+    for chunk in data.iter_chunks(_CHUNK):
+        found.append(start + np.flatnonzero(chunk == token) + 1)
+        start += len(chunk)
+    return np.concatenate(found)
+
+
 def _find_matches(pattern: bytes, corpus: Corpus) -> Indices:
     """Return the offsets at which the matches of a pattern end. Tokens have none."""
-    matches = re.finditer(pattern, corpus.training.numpy().data) if corpus.unit == "bytes" else iter(())
+    matches = re.finditer(pattern, corpus.training.tokens.numpy().data) if corpus.unit == "bytes" else iter(())
     return np.fromiter((match.end() for match in matches), np.int64)

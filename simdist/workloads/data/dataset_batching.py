@@ -19,11 +19,12 @@ from torch.utils.data import TensorDataset, default_collate
 
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.workloads.data.dataset_items import as_sequence, copy_example, to_plain_containers
+from simdist.workloads.data.index_sampler import IndexSampler, Indices
 from simdist.workloads.data.padding import is_tokenized
-from simdist.workloads.data.shards import DataShards, Indices
+from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import hash_tensors, review_coverage, split_indices
 from simdist.workloads.partition import Partition
-from simdist.workloads.rng import sample_indices, seed_global_rngs
+from simdist.workloads.rng import seed_global_rngs
 from simdist.workloads.user_rng_check import UserGenerators
 
 #: Number of examples checked for determinism, twice before the run and then one per step.
@@ -80,6 +81,7 @@ class DatasetBatches:
                 self._collate = token_collate
         self._training, validation = split_indices(len(self._items), validation_fraction, validation_batches)
         self.examples = len(self._training)
+        self.sampler = IndexSampler(seed, batch, self.examples)
         #: Whether loading an example has been seen to draw random numbers.
         self._draws = False
         self._generators = UserGenerators()
@@ -109,13 +111,12 @@ class DatasetBatches:
         return x.to(self._device, self._dtype)
 
     def batch(self, slot: int, step: int) -> Any:
-        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement.
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``.
 
         Raises:
             RunError: If the dataset raises, uses its own random generator or returns changed examples.
         """
-        drawn = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
-        return self._load_training_batch(drawn.numpy(), slot, step)
+        return self._load_training_batch(self.sampler.sample(slot, step), slot, step)
 
     def split_data(self, partition: Partition, count: int, target: str | None) -> DataShards:
         """Divide the training examples into ``count`` shards. ``target`` is the key of their label, if known."""

@@ -11,8 +11,9 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from simdist.errors import InputError
+from simdist.workloads.data.index_sampler import Indices
 from simdist.workloads.data.shard_assignment import assign_items, encode_groups
-from simdist.workloads.data.shards import DataShards, Groups, Indices
+from simdist.workloads.data.shards import DataShards, Groups
 from simdist.workloads.partition import DOCUMENT_FIELDS, FILE_FIELDS, LABEL_FIELDS, SOURCE_FIELDS, Partition
 from simdist.workloads.rng import seed_global_rngs
 

@@ -58,6 +58,11 @@ class FileListing:
     is_folder: bool = False
     skipped: SkippedFiles = field(default_factory=SkippedFiles)
 
+    def find_main_reason(self, skipped: SkippedFiles) -> str:
+        """Return the reason for which the most bytes were skipped. Those files are most likely the data."""
+        sizes = {member.name: member.path.stat().st_size for member in self.members}
+        return max(skipped.names, key=lambda reason: sum(sizes.get(name, 0) for name in skipped.names[reason]))
+
 
 def list_files(path: Path) -> FileListing | None:
     """List the files at a file path, folder or glob pattern, or return None if nothing matches.
@@ -81,8 +86,8 @@ def list_files(path: Path) -> FileListing | None:
 def shuffle_key(member: FileEntry) -> bytes:
     """Return the hash of a file's name, as a sort key that shuffles files deterministically.
 
-    The last tenth of a corpus is held out for validation. In alphabetical order, it would consist of a few
-    unrepresentative folders.
+    Consecutive files are held out for validation. In alphabetical order, they would come from a few unrepresentative
+    folders.
     """
     return hashlib.blake2b(os.fsencode(member.name), digest_size=16).digest()
 

@@ -13,15 +13,15 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.workloads.data.chat_template import DEFAULT_TEMPLATE
-from simdist.workloads.data.corpus import VALIDATION_FRACTION
 from simdist.workloads.data.dataset_partition import split_dataset
+from simdist.workloads.data.holdout import VALIDATION_FRACTION
+from simdist.workloads.data.index_sampler import IndexSampler, Indices
 from simdist.workloads.data.padding import IGNORED_LABEL, pad_rows
 from simdist.workloads.data.record_encoding import EncodedRecord, RecordEncoder
 from simdist.workloads.data.records import Conversation, Record, Records
-from simdist.workloads.data.shards import DataShards, Indices
+from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import review_coverage, split_indices
 from simdist.workloads.partition import LABEL_FIELDS, SOURCE_FIELDS, Partition
-from simdist.workloads.rng import sample_indices
 
 #: Lengths are rounded up to a multiple of this, as for tensor cores. Fewer shapes then need their FLOPs counted.
 LENGTH_MULTIPLE = 8
@@ -81,6 +81,7 @@ class RecordBatches:
             self.notes += ("the tokenizer has no chat template, so messages become lines of 'role: content'",)
         self._training, held_out = _split(records, validation_batches)
         self.examples = len(self._training)
+        self.sampler = IndexSampler(seed, batch, self.examples, "records")
         self.encoder = RecordEncoder(self.tokenizer, context, vocabulary, has_encoder)
         self.hashed: list[int] = self._training[:_NUM_CHECKED].tolist()
         evaluated = torch.cat(held_out).tolist()
@@ -92,9 +93,8 @@ class RecordBatches:
         self.validation = [self._collate(indices.tolist()) for indices in held_out]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
-        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement."""
-        drawn = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
-        return self._load(drawn.numpy(), slot, step)
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``."""
+        return self._load(self.sampler.sample(slot, step), slot, step)
 
     def split_data(self, partition: Partition, count: int, target: str | None) -> DataShards:
         """Divide the training records into ``count`` shards. Records without a source have that of their folder."""

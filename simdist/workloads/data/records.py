@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from fnmatch import fnmatch
 from itertools import compress, groupby
 from pathlib import Path
@@ -14,9 +14,8 @@ from simdist.errors import InputError
 from simdist.files.json_reader import parse_json_cell
 from simdist.files.key_matching import Location, find_key, format_location
 from simdist.files.record_readers import is_columnar_file, iter_json_rows, list_columns
-from simdist.files.remote import download_temporary_copy, is_url
 from simdist.files.table_reader import DELIMITERS, iter_table_rows
-from simdist.workloads.data.corpus_files import SplitMode, select_splits
+from simdist.workloads.data.corpus_files import Source, SplitMode, exclude_files, open_splits, select_splits
 from simdist.workloads.data.corpus_folders import check_saved_once
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, has_rows
 from simdist.workloads.data.file_lists import FileEntry, list_files
@@ -88,39 +87,61 @@ class Records(NamedTuple):
 
 
 def load_records(
-    spec: str, format: str, parts: SplitMode, field: str, fields: FieldMapping | None = None
+    spec: str,
+    format: str,
+    parts: SplitMode,
+    field: str,
+    fields: FieldMapping | None = None,
+    validation: str | None = None,
 ) -> Records | None:
     """Return the records of a corpus, or None if it holds something else. The arguments are those of ``load_corpus``.
 
     Raises:
-        InputError: If a record is malformed, or ``fields`` does not fit it. The message gives its file and line.
+        InputError: If a file is missing, a record is malformed, or ``fields`` does not fit it. The message gives its
+            file and line.
     """
-    local = spec.startswith("file:")
-    if not (local or is_url(spec)):
+    if ":" not in spec:
         return None
-    with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else download_temporary_copy(spec) as path:
-        if (listing := list_files(path)) is None:
+    parser = _RecordParser(field, fields)
+
+    def parse(members: list[FileEntry]) -> list[Record]:
+        return [parser.parse(row, where, one) for one in members for where, row in _iter_rows(one.path, format, field)]
+
+    with open_splits(spec, validation) as (source, named):
+        if not (candidates := _list_record_files(source, format, field, fields)):
             return None
-        files = []
-        for member in listing.members:
-            if _may_hold_records(member.path, format, field, listing.is_folder, is_mapped=bool(fields)):
-                files.append(member)
-            else:
-                listing.skipped.add("without records", member.name)
-        if not any(fields or _starts_with_record(member.path, format, field) for member in files):
-            return None
-        check_saved_once([member.name for member in files], spec)
-        named = select_splits([member.name for member in files], spec, parts, listing.skipped)
-        parser = _RecordParser(field, fields)
-        training, validation = list[Record](), list[Record]()
-        for member in files:
-            records = (parser.parse(row, where, member) for where, row in _iter_rows(member.path, format, field))
-            if named is None or member.name in named.training:
-                training += records
-            elif member.name in named.validation:
-                validation += records
-    notes = (f"corpus {spec!r}: left out: {listing.skipped}",) if listing.skipped else ()
-    return Records(training, validation, notes + parser.review_fields(spec))
+        held_out = []
+        if named is not None:
+            own, marked = _select_files(named, _list_record_files(named, format, field, fields), "auto")
+            if not (held_out := marked or own):
+                raise InputError(f"got workload.validation {named.spec!r}, which has no records; expected some")
+            kept = set(exclude_files(source, held_out).listing.members)
+            candidates = [member for member in candidates if member in kept]
+        training, marked = _select_files(source, candidates, parts)
+        records = parse(training), parse(held_out or marked)
+    skipped = source.listing.skipped
+    return Records(*records, (*[f"corpus {spec!r}: left out: {skipped}"] * bool(skipped), *parser.review_fields(spec)))
+
+
+def _list_record_files(source: Source, format: str, field: str, fields: FieldMapping | None) -> list[FileEntry]:
+    """Return the files that may hold records, or none if no file starts with one."""
+    files = []
+    for member in source.listing.members:
+        if _may_hold_records(member.path, format, field, source.listing.is_folder, is_mapped=bool(fields)):
+            files.append(member)
+        else:
+            source.listing.skipped.add("without records", member.name)
+    return files if any(fields or _starts_with_record(member.path, format, field) for member in files) else []
+
+
+def _select_files(source: Source, files: list[FileEntry], parts: SplitMode) -> tuple[list[FileEntry], list[FileEntry]]:
+    """Return the training files, and those that are named as validation data."""
+    names = [member.name for member in files]
+    check_saved_once(names, source.spec)
+    if (named := select_splits(names, source.spec, parts, source.listing.skipped)) is None:
+        return files, []
+    training, validation = ([one for one in files if one.name in split] for split in (named.training, named.validation))
+    return training, validation
 
 
 def holds_records(spec: str, format: str, field: str, fields: FieldMapping | None = None) -> bool:

@@ -13,7 +13,8 @@ from collections.abc import Hashable, Iterable
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.workloads.data.shards import Groups, Indices
+from simdist.workloads.data.index_sampler import Indices
+from simdist.workloads.data.shards import Groups
 from simdist.workloads.partition import Partition
 
 #: Examples that a Dirichlet shard is topped up to; Flower's ``DirichletPartitioner`` requires as many by default.

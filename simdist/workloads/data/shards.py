@@ -5,14 +5,13 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from simdist.workloads.data.index_sampler import Indices, shuffle
 from simdist.workloads.rng import sample_indices
-
-Indices: TypeAlias = "npt.NDArray[np.int64]"
 
 #: Number of labels or sources that a run folder lists. The others are summed.
 _MAX_RECORDED_GROUPS = 100
@@ -49,6 +48,7 @@ class DataShards:
         find_groups: Returns the items' labels or sources, or None if they have none. It may read all the data.
         notes: Messages for the user.
         workers: The workers that train, which excludes parameter servers.
+        shuffles: Whether the workers read each shard in shuffled passes.
     """
 
     lengths: Indices
@@ -62,6 +62,7 @@ class DataShards:
     find_groups: Callable[[], Groups | None]
     notes: tuple[str, ...] = ()
     workers: range = range(1)
+    shuffles: bool = False
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -74,19 +75,50 @@ class DataShards:
         starts = np.cumsum(self.lengths) - self.lengths
         return self.read(starts[shard] + draws % (self.lengths[shard] - self.window + 1), slot, step)
 
+    def sample_own(self, slot: int, slots_per_worker: int, step: int) -> Any:
+        """Return batch ``slot`` of ``step`` from the shards that its worker holds."""
+        shards = self.select_shards(slot, slots_per_worker, step)
+        if not self.shuffles:
+            return self.sample(shards, slot, step)
+        count = len(self.lengths)
+        first, total = self._locate(slot, slots_per_worker)
+        cycle, turn = divmod(step - 1, count)
+
+        def count_before(units: int) -> int:
+            return units // count * turn + min(units % count, turn)
+
+        # In `count` steps, each shard supplies `total` examples: one for each of the units that select_shards assigns
+        # to it. They are numbered by step, and then by position.
+        offsets = []
+        for shard, index, size in np.stack(np.unique(shards, return_index=True, return_counts=True), 1).tolist():
+            earlier = cycle * total + count_before((shard + 1) * total) - count_before(shard * total)
+            position = earlier + ((first + index) * count + turn - shard * total) // count
+            own = shuffle(f"{self.seed}/batch/{shard}", (int(self.lengths[shard]),), self.window, position, size)
+            offsets.append(self.lengths[:shard].sum() + own)
+        return self.read(np.concatenate(offsets), slot, step)
+
     def select_shards(self, slot: int, slots_per_worker: int, step: int) -> Indices:
         """Return the shard of each example in batch ``slot``, [batch].
 
         The shards supply equal, consecutive parts of the step's global batch, so the examples do not depend on the
-        mesh. A position that straddles several parts takes one of them at random.
+        mesh. A position that straddles several parts takes them in turn, or at random if sampling is with replacement.
         """
         count, size = len(self.lengths), self.batch_size
-        total = len(self.workers) * slots_per_worker * size
-        first = (slot - self.workers.start * slots_per_worker) * size
-        assert 0 <= first < total, f"slot {slot} belongs to a worker that holds no data"
-        jitter = sample_indices(self.seed, "data_shard", step, first, size, count).numpy()
-        shards: Indices = (np.arange(first, first + size) * count + jitter) // total
+        first, total = self._locate(slot, slots_per_worker)
+        units = np.arange(first, first + size) * count
+        if self.shuffles:
+            units += (step - 1) % count
+        else:
+            units += sample_indices(self.seed, "data_shard", step, first, size, count).numpy()
+        shards: Indices = units // total
         return shards
+
+    def _locate(self, slot: int, slots_per_worker: int) -> tuple[int, int]:
+        """Return the position of the first example of batch ``slot`` in the global batch, and the size of that."""
+        total = len(self.workers) * slots_per_worker * self.batch_size
+        first = (slot - self.workers.start * slots_per_worker) * self.batch_size
+        assert 0 <= first < total, f"slot {slot} belongs to a worker that holds no data"
+        return first, total
 
     def describe(self) -> dict[str, Any]:
         """Return who holds what, as JSON data (:class:`simdist.storage.schemas.DataPartition`)."""

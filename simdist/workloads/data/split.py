@@ -12,10 +12,10 @@ from torch.utils.data import TensorDataset
 
 from simdist.errors import InputError
 from simdist.program.random import stream
-from simdist.workloads.data.shards import DataShards, Indices
+from simdist.workloads.data.index_sampler import IndexSampler, Indices
+from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.partition import Partition
-from simdist.workloads.rng import sample_indices
 
 
 def split_indices(
@@ -64,6 +64,7 @@ class TensorBatches:
     Attributes:
         sha256: Hash of all examples before the cast.
         examples: Number of training examples.
+        sampler: The order of the examples. A task that has it as its ``sampler`` follows ``workload.sampling``.
         validation: Fixed validation batches; see :func:`split_indices`.
     """
 
@@ -86,11 +87,12 @@ class TensorBatches:
         ready = tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in tensors)
         self._training = tuple(tensor[training].to(device) for tensor in ready)
         self._seed, self._batch, self._device = seed, batch, device
+        self.sampler = IndexSampler(seed, batch, self.examples)
         self.validation = [tuple(tensor[index].to(device) for tensor in ready) for index in validation]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:
-        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement."""
-        index = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
+        """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, by default with replacement."""
+        index = torch.from_numpy(self.sampler.sample(slot, step))
         return tuple(tensor[index.to(self._device)] for tensor in self._training)
 
     def split_data(self, partition: Partition, count: int) -> DataShards:

@@ -109,6 +109,11 @@ def split_of(name: str) -> SplitName | None:
     return next(iter(parts)) if len(parts) == 1 else None
 
 
+def remove_split_words(name: str) -> str:
+    """Return a name without words such as ``train`` and ``val``."""
+    return _WORD.sub(lambda match: "" if match[0].lower() in _WORDS else match[0], name)
+
+
 def _path_markers(name: str) -> list[_SplitMarker | None]:
     """Parse the split keyword, such as ``train``, of each path component; None if absent or for a metadata file."""
     *folders, filename = name.split("/")
@@ -121,16 +126,17 @@ def _parse_marker(name: str) -> _SplitMarker | None:
     parts = frozenset[SplitName]().union(*(_WORDS[word.lower()] for word in words))
     if not parts or ("test" in parts and len(parts) > 1):
         return None
-    rest = re.sub(r"[\W_\d]+", " ", _WORD.sub(lambda match: "" if match[0] in words else match[0], name))
+    rest = re.sub(r"[\W_\d]+", " ", remove_split_words(name))
     return _SplitMarker(parts, rest.strip())
 
 
 def is_metadata_file(name: str) -> bool:
     """Return whether a file name indicates code, documentation or configuration instead of data."""
-    return bool(_METADATA_EXTENSION.fullmatch(splitext(name)[1]) or _has_metadata_word(name))
+    return bool(_METADATA_EXTENSION.fullmatch(splitext(name)[1]) or has_metadata_word(name))
 
 
-def _has_metadata_word(name: str) -> bool:
+def has_metadata_word(name: str) -> bool:
+    """Return whether a file name has a word such as ``README``, ``config`` or ``tokenizer``."""
     return any(map(_METADATA_WORD.fullmatch, _WORD.findall(splitext(basename(name))[0])))
 
 
@@ -142,7 +148,7 @@ def _group_by_split(names: Sequence[str], parts: dict[str, frozenset[SplitName]]
     unmarked = tuple(
         name
         for name in names
-        if name not in parts and splitext(name)[1].lower() in extensions and not _has_metadata_word(name)
+        if name not in parts and splitext(name)[1].lower() in extensions and not has_metadata_word(name)
     )
     if training not in parts.values():
         # Use the unmarked files for training, as with ``wiki.txt`` next to ``wiki.valid.txt`` and ``wiki.test.txt``.

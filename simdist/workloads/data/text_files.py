@@ -70,7 +70,7 @@ class NotTextError(ValueError):
 
 
 def read_text_bytes(path: Path, format: str) -> Bytes:
-    """Return a file's text as a writable 1-D uint8 array.
+    """Return a file's text as a 1-D uint8 array.
 
     Args:
         path: The file to read.
@@ -82,6 +82,8 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
         OSError: If the file cannot be read.
     """
     size = path.stat().st_size
+    if format == "text" and size > _CHUNK and not (head := np.fromfile(path, np.uint8, _CHUNK)).all():
+        _check_text(head)  # reject raw tokens by their NUL bytes, since they may not fit in memory
     # The raw and the decoded data are in memory at the same time.
     check_memory(2 * size, f"the text file {str(path)!r} of {format_size(size)}", "a smaller file, or a token file")
     if format == "bytes":
@@ -100,12 +102,12 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
             raise NotTextError(f"{kind}, but truncated or corrupt", error) from error
         if len(data) > _MAX_COMPRESSION_RATIO * size:
             raise NotTextError(f"{kind}, and expands to more than {_MAX_COMPRESSION_RATIO} times its size")
-        return _check_text(to_writable_array(data))
+        return _check_text(_to_array(data))
     data = path.read_bytes()
     if (other := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
         raise NotTextError(other)
     try:
-        return _check_text(to_writable_array(_decode(data, format).removeprefix("\ufeff").encode()))
+        return _check_text(_to_array(_decode(data, format).removeprefix("\ufeff").encode()))
     except UnicodeError as error:  # lone surrogates, which UTF-7 and some other decoders allow
         raise NotTextError(f"not in {format}", error) from error
 
@@ -113,7 +115,7 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
 def is_text(head: bytes) -> bool:
     """Return whether the first bytes of a file look like text."""
     try:
-        _check_text(to_writable_array(head))
+        _check_text(_to_array(head))
     except NotTextError:
         return False
     return True
@@ -149,9 +151,8 @@ def _decodes(data: bytes, encoding: str) -> bool:
     return True
 
 
-def to_writable_array(data: bytes) -> Bytes:
-    """Return a uint8 copy of ``data``, because torch tensors cannot share read-only memory."""
-    return np.frombuffer(bytearray(data), np.uint8)
+def _to_array(data: bytes) -> Bytes:
+    return np.frombuffer(data, np.uint8)
 
 
 def _check_text(data: Bytes) -> Bytes:

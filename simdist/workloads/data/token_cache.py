@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from simdist.machine.user_cache import get_cache_folder, store_in_cache
-
-Tokenize = Callable[[str], npt.NDArray[np.int32]]
+from simdist.workloads.data.corpus import Tokenize
+from simdist.workloads.data.token_files import Tokens
 
 #: Shorter texts are tokenized in about the time that identifying the tokenizer takes.
 MIN_CHARS = 1 << 18
@@ -29,18 +28,19 @@ def cache_tokens(tokenize: Tokenize, tokenizer: Any, version: str) -> Tokenize:
         version: Whatever else determines the tokens.
     """
 
-    def load_or_tokenize(text: str) -> npt.NDArray[np.int32]:
-        if len(text) < MIN_CHARS or not hasattr(tokenizer, "backend_tokenizer"):
-            return tokenize(text)
+    def load_or_tokenize(texts: Sequence[str]) -> Tokens:
+        if sum(map(len, texts)) < MIN_CHARS or not hasattr(tokenizer, "backend_tokenizer"):
+            return tokenize(texts)
         definition = version, type(tokenizer), tokenizer.split_special_tokens, tokenizer.backend_tokenizer.to_str()
         digest = hashlib.sha256(repr(definition).encode())
-        digest.update(text.encode())
+        for text in texts:
+            digest.update(len(text).to_bytes(8) + text.encode())
         path = get_cache_folder("tokens") / f"{digest.hexdigest()}.npy"
         with suppress(OSError, ValueError, EOFError):
-            tokens: npt.NDArray[np.int32] = np.asarray(np.load(path, mmap_mode="c"))
+            tokens: Tokens = np.asarray(np.load(path, mmap_mode="c"))
             path.touch()
             return tokens
-        tokens = tokenize(text)
+        tokens = tokenize(texts)
         with suppress(OSError):  # a full or read-only disk only costs time
             store_in_cache(path, lambda draft: np.save(draft, tokens), tokens.nbytes, MAX_BYTES)
         return tokens

@@ -107,6 +107,7 @@ class ModuleTask(Task):
         self.audited = settings.joins
         self.joins = settings.joins
         self.batches = data
+        self.sampler = data.sampler
         self._validation_data = validation_data
         self._borrowed = module
         self._seed = seed

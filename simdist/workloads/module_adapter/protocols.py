@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from simdist.program.weight_layout import RoleSetting
+from simdist.workloads.data.index_sampler import IndexSampler
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.partition import Partition
@@ -50,6 +51,7 @@ class BatchSource(Protocol):
 
     Attributes:
         examples: Number of training examples.
+        sampler: The order of the training examples, or None without data.
         validation: Fixed validation batches.
         notes: Messages for the user.
         may_vary: Whether batches can differ in shape.
@@ -57,6 +59,8 @@ class BatchSource(Protocol):
 
     @property
     def examples(self) -> int | None: ...
+    @property
+    def sampler(self) -> IndexSampler | None: ...
     @property
     def validation(self) -> Sequence[Any]: ...
     @property
