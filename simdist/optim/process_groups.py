@@ -33,7 +33,7 @@ class ProcessGroups:
         replicas: The data-parallel mesh axis that the optimizer synchronizes; of size one if gradients arrive averaged.
         is_local: Whether the replicas train independently and only merge their weights periodically, as in DiLoCo.
         by_axis: The process group of each mesh axis (``replicas``, ``shards``), by name.
-        hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
+        hybrid_params: The parameters under HSDP or ``replicate``, whose all-reduce the optimizer replaces.
     """
 
     hybrid_params: frozenset[Tensor] = frozenset()
@@ -108,6 +108,13 @@ class ProcessGroups:
         own = self.by_axis.get("replicas")
         return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
 
+    def connects_replicas(self, group: dist.ProcessGroup) -> bool:
+        """Return whether ``group`` has ranks of several of the replicas that the optimizer synchronizes."""
+        own = self.by_axis.get("replicas")
+        return (
+            own is not None and len({*dist.get_process_group_ranks(own)} & {*dist.get_process_group_ranks(group)}) > 1
+        )
+
     @property
     def grad_axis(self) -> Axis:
         """The mesh axis over which gradients are averaged: the replicas, or an axis of size one in local SGD."""
@@ -177,9 +184,10 @@ class ProcessGroups:
     def collect_sent_bytes(self) -> dict[str, int]:
         """Return the bytes that this rank has sent over each axis since the last call."""
         totals: dict[str, float] = defaultdict(float)
-        for axis, size in self.by_axis.sent:
+        logged = self.by_axis.sent[:]  # a transfer in the background may append more
+        del self.by_axis.sent[: len(logged)]
+        for axis, size in logged:
             totals[axis.partition("#")[0]] += size
-        self.by_axis.sent.clear()
         return {axis: round(total) for axis, total in totals.items()}
 
     def _make_axis(self, name: str) -> Axis:
@@ -192,7 +200,8 @@ class ProcessGroups:
 def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
     """Return the process group that connects the replicas of ``module``. The module must have no DDP wrapper.
 
-    HSDP gives its replicate group. Plain FSDP has no replicas and gives None. An unsharded model gives the world group.
+    HSDP and ``replicate`` give their replicate group. Plain FSDP has no replicas and gives None. An unsharded model
+    gives the world group.
     """
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)

@@ -10,7 +10,7 @@ Importing :mod:`simdist.optim` installs no hook. An optimizer with several repli
   wrappers that a trainer creates later, and resume the all-reduce for another optimizer.
 - Under DDP, a communication hook skips the all-reduce for as long as the wrapper lives. With local steps, DDP also gets
   ``no_sync`` and ``broadcast_buffers=False``.
-- Under HSDP, FSDP2's private ``mesh_info`` is replaced. ``replicas=mesh["replicate"]`` avoids that.
+- Under HSDP and ``replicate``, FSDP2's private ``mesh_info`` is replaced. ``replicas=mesh["replicate"]`` avoids that.
 """
 
 import warnings
@@ -27,7 +27,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
+from torch.distributed.fsdp._fully_shard._fsdp_common import DataParallelMeshInfo, DDPMeshInfo, FSDPMeshInfo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -43,10 +43,10 @@ Wrapper: TypeAlias = Any
 
 @dataclass
 class _Reduction:
-    """Records whether DDP's or HSDP's gradient all-reduce is suspended, and the HSDP mesh info to restore later."""
+    """Records whether DDP's or HSDP's gradient all-reduce is suspended, and FSDP2's mesh info to restore later."""
 
     replicas: dist.ProcessGroup
-    hybrid: HSDPMeshInfo | None = None
+    hybrid: DDPMeshInfo | None = None
     is_suspended: bool = False
     #: DDP's own ``broadcast_buffers``, while local steps override it.
     broadcast_buffers: bool | None = None
@@ -72,13 +72,19 @@ def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
 def suspend_reduction(wrapper: Wrapper, is_local: bool = False) -> bool:
     """Stop DDP or FSDP2 from averaging gradients over replicas, and return whether it was averaging until now.
 
-    ``wrapper`` is a DDP module or an ``FSDPParamGroup``. Raises RuntimeError if DDP already has a communication hook.
+    ``wrapper`` is a DDP module or an ``FSDPParamGroup``. Raises InputError if DDP already has a communication hook.
     With ``is_local``, DDP also stops sending buffers and the flags of unused parameters.
     """
     if wrapper not in _REDUCTIONS and isinstance(wrapper, DistributedDataParallel):
         # Unlike no_sync, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
         reduction = _Reduction(wrapper.process_group)
-        wrapper.register_comm_hook(reduction, _reduce_bucket)
+        try:
+            wrapper.register_comm_hook(reduction, _reduce_bucket)
+        except RuntimeError as error:
+            raise InputError(
+                "replicas: got a DDP module that has a communication hook, which would keep averaging the gradients; "
+                "expected none, since the optimizer replaces the all-reduce"
+            ) from error
         _REDUCTIONS[wrapper] = reduction
     elif wrapper not in _REDUCTIONS:
         _check_torch_version()
@@ -115,9 +121,9 @@ def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
         return
     # FSDP2 has no public API to skip only the all-reduce: set_requires_all_reduce(False) also withholds the gradients,
     # and a hook from set_all_reduce_hook runs after the all-reduce.
-    mesh_info: FSDPMeshInfo = hybrid
+    mesh_info: DataParallelMeshInfo = hybrid
     if is_suspended:
-        mesh_info = FSDPMeshInfo.__new__(FSDPMeshInfo)
+        mesh_info = object.__new__(FSDPMeshInfo if isinstance(hybrid, FSDPMeshInfo) else DataParallelMeshInfo)
         vars(mesh_info).update(vars(hybrid), replicate_mesh_dim=None)
     if wrapper.post_forward_mesh_info == wrapper.mesh_info:
         wrapper.post_forward_mesh_info = mesh_info
@@ -187,12 +193,12 @@ def list_fsdp_groups(module: nn.Module) -> list[Wrapper]:
 
 
 def find_fsdp_replicas(module: nn.Module) -> dict[Wrapper, dist.ProcessGroup]:
-    """Return the process group of the replicas for each of FSDP2's parameter groups that is on an HSDP mesh."""
+    """Return the process group of the replicas for each of FSDP2's parameter groups that all-reduces its gradients."""
     replicas = {}
     for group in list_fsdp_groups(module):
         if group in _REDUCTIONS:
             replicas[group] = _REDUCTIONS[group].replicas
-        elif isinstance(group.mesh_info, HSDPMeshInfo):
+        elif isinstance(group.mesh_info, DDPMeshInfo):  # HSDP's is a subclass
             replicas[group] = group.mesh_info.replicate_process_group
     return replicas
 

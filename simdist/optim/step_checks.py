@@ -51,7 +51,7 @@ def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterat
         warnings.warn(
             "replicas: the gradients are equal on two replicas, so they arrive already averaged, or the replicas read "
             "the same batches. The optimizer's messages then add to an all-reduce instead of replacing it. Pass the "
-            "DDP module as replicas, with all of its parameters in this optimizer and no communication hook",
+            "wrapped model as replicas, and do not average the gradients in the script",
             stacklevel=1,
         )
 

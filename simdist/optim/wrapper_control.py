@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
@@ -59,7 +59,8 @@ class WrapperControl:
         groups.hybrid_params = frozenset(param for unit in self._hybrid for param in list_wrapped_parameters(unit))
 
     def check_parameters(self) -> None:
-        """Raise InputError if the DDP or HSDP module has trainable parameters that are not in the optimizer."""
+        """Raise InputError unless the optimizer can replace the wrappers' all-reduce for all trainable parameters."""
+        self._check_replaceable(one for module in self._list_modules() for one in module.modules())
         named = (pair for module in self._list_modules() for pair in module.named_parameters())
         hybrid = self._groups.hybrid_params
         require_parameters((pair for pair in named if pair[1] in hybrid), self._params, "an HSDP module")
@@ -80,22 +81,38 @@ class WrapperControl:
         """
         if not any(param in self._params for param in module.parameters()):
             return False
+        self._check_replaceable(module.modules())
         self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))
         self.check_parameters()
         self.suspend_all_reduce()
         return self.has_wrapper or torch.is_grad_enabled()
 
+    def _check_replaceable(self, modules: Iterable[nn.Module]) -> None:
+        """Raise InputError if one of ``modules`` averages gradients between the replicas, and cannot be stopped."""
+        groups = self._groups
+        for module in modules if groups.replicas.size > 1 else ():
+            if isinstance(module, FullyShardedDataParallel):
+                own = filter(None, (module.process_group, getattr(module, "_inter_node_pg", None)))
+                averages = any(map(groups.connects_replicas, own))
+            else:
+                averages = isinstance(module, DistributedDataParallel) and (
+                    groups.connects_replicas(module.process_group) and not groups.is_replica_group(module.process_group)
+                )
+            if averages and any(param in self._params for param in module.parameters()):
+                raise InputError(
+                    f"replicas: got a {type(module).__name__} whose all-reduce between them cannot be replaced; "
+                    "expected DDP over exactly the replicas, or torch.distributed.fsdp.fully_shard"
+                )
+
     def _adopt(self, candidates: Iterable[DistributedDataParallel]) -> bool:
         has_averaged = False
         for ddp in [one for one in candidates if one not in self._seen]:
-            self._seen.add(ddp)
             if any(x in self._params for x in ddp.parameters()) and self._groups.is_replica_group(ddp.process_group):
-                # If the all-reduce cannot be suspended, check_gradients_differ warns about the averaged gradients.
-                with suppress(InputError, RuntimeError):
-                    require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
-                    has_averaged |= suspend_reduction(ddp, self._groups.is_local)
-                    self._adopted.add(ddp)
-                    self._groups.ddp = ddp
+                require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
+                has_averaged |= suspend_reduction(ddp, self._groups.is_local)
+                self._adopted.add(ddp)
+                self._groups.ddp = ddp
+            self._seen.add(ddp)
         return has_averaged
 
     def _list_modules(self) -> list[nn.Module]:
