@@ -4,6 +4,8 @@ Each bucket of parameters is updated in a background thread. A bucket starts onc
 completed) its last collective between replicas. NCCL also requires a consistent order relative to the collectives of
 DDP and FSDP2. On a GPU, the backward thread therefore blocks until the bucket has issued its collectives. That is
 cheap, because waiting for an NCCL collective blocks only a CUDA stream.
+
+The fragments of Streaming DiLoCo are sent in the same way. They have a queue of their own, since they outlast a step.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from threading import Thread
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 import torch
 
@@ -21,8 +23,9 @@ from simdist.optim.collectives import ProgramRun
 from simdist.program.purity_checks import skip_purity_checks
 
 _EXIT_SECONDS = 10
-#: At most one future, which completes when the latest run of any optimizer has issued its collectives.
-_LATEST: list[Future[None]] = []
+Queue: TypeAlias = Literal["bucket", "fragment"]
+#: At most one future per queue, which completes when the latest run of any optimizer has issued its collectives.
+_LATEST: dict[Queue, list[Future[None]]] = {"bucket": [], "fragment": []}
 
 
 class OrderedRun:
@@ -37,20 +40,21 @@ class OrderedRun:
         self._stream = _get_stream(device, stream_index) if device.type == "cuda" else None
         self._issued: Future[None] = Future()
 
-    def start(self, exchanges: int | None) -> None:
+    def start(self, exchanges: int | None, queue: Queue = "bucket", uses_gloo: bool = False) -> None:
         """Start the optimizer update in a background thread. Call :meth:`finish` later to complete the update.
 
         ``exchanges`` limits how many rounds of collectives between replicas the thread issues. None sets no limit.
+        ``uses_gloo`` says that the collectives block the thread even on a GPU, and need no order with other groups.
         """
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        previous = [*_LATEST]
-        _LATEST[:] = [self._issued]
+        previous = _LATEST[queue]
+        _LATEST[queue] = [self._issued]
         _wait_at_exit()
         # Unlike an executor's threads, a daemon thread that waits for a lost rank does not keep the process alive.
-        Thread(target=self._issue, args=(previous, exchanges), name="simdist bucket", daemon=True).start()
-        if self._device.type != "cpu":
-            wait_for_issuing()
+        Thread(target=self._issue, args=(previous, exchanges), name=f"simdist {queue}", daemon=True).start()
+        if self._device.type != "cpu" and not uses_gloo:
+            wait_for_issuing(queue)
 
     def _issue(self, previous: list[Future[None]], exchanges: int | None) -> None:
         wait(previous)
@@ -78,9 +82,9 @@ class OrderedRun:
         return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
 
-def wait_for_issuing() -> None:
-    """Wait until the background threads of all optimizer updates have issued (not completed) their collectives."""
-    wait(_LATEST)
+def wait_for_issuing(queue: Queue = "bucket") -> None:
+    """Wait until the background threads of all updates in ``queue`` have issued their collectives."""
+    wait(_LATEST[queue])
 
 
 @cache
@@ -91,4 +95,4 @@ def _get_stream(device: torch.device, stream_index: int) -> torch.cuda.Stream:
 @cache
 def _wait_at_exit() -> None:
     """Wait at exit for the optimizer's background threads. A running thread could abort the process at shutdown."""
-    atexit.register(lambda: wait(_LATEST, _EXIT_SECONDS))
+    atexit.register(lambda: wait([*_LATEST["bucket"], *_LATEST["fragment"]], _EXIT_SECONDS))

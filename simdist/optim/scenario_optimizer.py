@@ -44,6 +44,9 @@ from simdist.schedules.local.outer_loop import OuterLoopSchedule
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
 from simdist.workloads.workload import Task
 
+#: The programs of the schedules that a training script can run.
+SCRIPT_PROGRAMS = (EveryStep.program, OuterLoopSchedule.program, LocalSGD.program, StreamingDiLoCo.program)
+
 
 def build_optimizer(
     scenario: Scenario | str | os.PathLike[str],
@@ -112,7 +115,7 @@ def build_optimizer(
     with guard():  # a plan builds the scenario's model
         scenario, choice = resolve_buckets(scenario, source)
     if choice and not (dist.is_initialized() and dist.get_rank()):
-        print_notice(f"simdist: {choice}")
+        print_notice(choice)
     job = _describe_job(scenario)
     if any(param.is_cuda for param in model.parameters()):
         job = replace(job, rule=run_gpu_kernels(job.rule))
@@ -172,8 +175,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
             return RuleOptimizer(model, job.rule, wire=wire, **options)
         options["buckets"] = getattr(scenario.overlap, "buckets", None) if sends_buckets(scenario) else None
         return RuleOptimizer(model, job.rule, wire=between_replicas, compression=job.compressions.replicas, **options)
-    known_programs = (OuterLoopSchedule.program, LocalSGD.program, StreamingDiLoCo.program)
-    if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program not in known_programs:
+    if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program not in SCRIPT_PROGRAMS:
         raise InputError(
             f"schedule: got {schedule.name!r}, which a training script cannot run; expected every_step, or an outer "
             "optimizer: diloco, muloco, sparseloco, streaming_diloco or local_sgd"

@@ -7,17 +7,19 @@ so a checkpoint completes the step early, and needs no state for messages in fli
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from simdist.optim.backward_overlap import copy_groups
 from simdist.optim.buckets import find_units
 from simdist.optim.checkpoint_loading import Groups
-from simdist.optim.collectives import AxisGroups, ProgramRun
+from simdist.optim.collectives import AxisGroups
 from simdist.optim.local_updates import LocalUpdateOptimizer, OuterLoop, _OuterOptimizer
+from simdist.optim.ordered_runs import OrderedRun
 from simdist.optim.param_stack import to_local, wrap_shard
 from simdist.optim.rank_state import Entries, Origin
 from simdist.optim.roles import name_parameters
@@ -27,16 +29,17 @@ from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
 
 
 class _Transfer(NamedTuple):
-    """A fragment's outer step, which began after the local step ``sent``."""
+    """A fragment's outer step, which has begun. ``finish`` waits for its collectives."""
 
     program: StepProgram
-    run: ProgramRun[Any]
+    finish: Callable[[], object]
     groups: AxisGroups
-    sent: int
 
 
 class StreamingOptimizer(LocalUpdateOptimizer):
     """A :class:`LocalUpdateOptimizer` that follows ``schedule``. All ranks must take its ``state_dict()`` together."""
+
+    _has_sent = False
 
     def __init__(
         self, model: nn.Module, rule: Rule, loop: OuterLoop, schedule: StreamingDiLoCo, **options: Any
@@ -44,13 +47,11 @@ class StreamingOptimizer(LocalUpdateOptimizer):
         self._schedule = schedule
         self._fragments = _assign_fragments(model, schedule)
         self._transfers: dict[int, _Transfer] = {}
-        #: By fragment, the rounds of collectives that its last transfer took.
-        self._exchanges: dict[int, int] = {}
         super().__init__(model, rule, loop, **options)
 
     def __getstate__(self) -> dict[str, Any]:
         self._complete_all()
-        keys = ("_schedule", "_fragments", "_transfers", "_exchanges")
+        keys = ("_schedule", "_fragments", "_transfers")
         return super().__getstate__() | {key: getattr(self, key) for key in keys}
 
     def _is_within_round(self, steps: int) -> bool:
@@ -73,9 +74,6 @@ class StreamingOptimizer(LocalUpdateOptimizer):
             self._send(outer, fragment)
             if not delay:
                 self._merge(fragment)
-        for fragment, transfer in self._transfers.items():
-            # Each round of collectives gets an equal share of the delay.
-            transfer.run.advance(1 + (step - transfer.sent) * self._exchanges.get(fragment, 0) // delay)
         if step == self._loop.steps:
             self._complete_all()
 
@@ -93,12 +91,22 @@ class StreamingOptimizer(LocalUpdateOptimizer):
         if (encoding := outer._begin_encoding()) is not None:
             encoding.step = self._local_steps
         groups = AxisGroups(outer._process_groups.by_axis, self._process_groups.by_axis.sent)
+        device = next(iter(changes)).device
         if "replicas" in groups:  # the script's own collectives must not wait behind the transfer
-            [groups] = copy_groups(groups, 1, next(iter(changes)).device)
+            [groups] = copy_groups(groups, 1, device)
         program = outer._prepare_step(stacks, changes, encoding, is_early=True)
-        self._transfers[fragment] = _Transfer(
-            program, program.start_exchanges(changes, groups), groups, self._local_steps
-        )
+        run = program.start_exchanges(changes, groups)
+        finish: Callable[[], object] = run.finish
+        # Only the main thread can check a user's optimizer for side effects, so it runs the first transfer.
+        if self._schedule.delay and "replicas" in groups and self._has_sent:
+            # A thread starts each round of collectives, such as a quantized mean's all-gather, when the last has ended.
+            ordered = OrderedRun(run, device, 0)
+            ordered.start(None, "fragment", uses_gloo=dist.get_backend(groups["replicas"]) == "gloo")
+            finish = ordered.finish
+        else:
+            finish()
+        self._has_sent = True
+        self._transfers[fragment] = _Transfer(program, finish, groups)
 
     def _complete(self, fragment: int) -> None:
         """Wait for a fragment's transfer, if it has one, and update its anchors."""
@@ -106,8 +114,7 @@ class StreamingOptimizer(LocalUpdateOptimizer):
             return
         assert self._outer is not None
         program = transfer.program
-        transfer.run.finish()
-        self._exchanges[fragment] = transfer.run.exchanges
+        transfer.finish()
         program.commit()
         program.finalize(read_wrong_guesses([program]), transfer.groups)
         stacks = [target.stack for target in program.targets]

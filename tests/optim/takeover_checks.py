@@ -1,18 +1,23 @@
 """A script for four gloo ranks that gives the optimizer its replicas in each way, and saves what it observes."""
 
 import sys
+import threading
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed._composable import replicate as replicate_with_ddp
+from torch.distributed._composable.replicate_with_fsdp import replicate
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from simdist.optim import OrthDion
+from simdist import Scenario
+from simdist.optim import OrthDion, build_optimizer
 from tests.optim.cases import SETTINGS, Net, train
 from tests.optim.rank_checks import catch_error, make_sharded, save_and_load
 
@@ -46,6 +51,31 @@ def shard(mesh, divide_factor=None):
     return model, OrthDion(model, replicas=model, **SETTINGS)
 
 
+def compose(wrap):
+    model = Net()
+    wrap(model)
+    return model, OrthDion(model, replicas=model, **SETTINGS)
+
+
+def average_in_script():
+    model = Net()
+    for param in model.parameters():
+        param.register_post_accumulate_grad_hook(lambda param: dist.all_reduce(param.grad.div_(4)))
+    return model, OrthDion(model, replicas=model, **SETTINGS)
+
+
+def wrap_in_fsdp1(is_later):
+    options = {
+        "sharding_strategy": ShardingStrategy.NO_SHARD,
+        "use_orig_params": True,
+        "device_id": torch.device("cpu"),
+    }
+    module = Net()
+    optimizer = OrthDion(module, replicas=module, **SETTINGS) if is_later else None
+    model = FullyShardedDataParallel(module, **options)
+    return model, optimizer or OrthDion(model, replicas=model, lr=1, rank=1)
+
+
 def observe(make):
     """Return the parameters, whether the replicas' last gradients differ, and the warnings."""
     with warnings.catch_warnings(record=True) as caught:
@@ -58,6 +88,28 @@ def observe(make):
         "grad": getattr(grad, "_local_tensor", grad),
         "warnings": [str(one.message) for one in caught if "simdist" in one.filename],
     }
+
+
+def observe_second_hop():
+    """Return whether a quantized fragment's all-gather starts while the script takes no step."""
+    schedule = {"name": "streaming_diloco", "every": 4, "fragments": 2, "delay": 1}
+    compression = {"replicas": {"name": "error_feedback", "codec": "int4(bucket=64)"}}
+    settings = {"mesh": {"replicas": 4}, "schedule": schedule, "compression": compression}
+    scenario = Scenario(steps=100, workload={"name": "teacher"}, optimizer={"name": "sgd", "lr": 0.1}, **settings)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+    optimizer, _ = build_optimizer(scenario, model)
+    has_started = threading.Event()
+    name = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+    gather = getattr(dist, name)
+    with mock.patch.object(dist, name, lambda *args, **kwargs: has_started.set() or gather(*args, **kwargs)):
+        for step in range(1, 8):  # the last one sends a fragment
+            model(torch.full((8,), float(step * dist.get_rank()))).sum().backward()
+            has_started.clear()
+            optimizer.step()
+        is_chained = has_started.wait(30)
+        optimizer.state_dict()
+    return is_chained
 
 
 def observe_roles(mesh):
@@ -84,9 +136,19 @@ def main(folder):
         "hsdp": lambda: shard(mesh),
         "hsdp with a factor": lambda: shard(mesh, 4.0),
         "ddp within a replica": lambda: wrap_later(mesh["replicate"], process_group=mesh["shard"].get_group()),
-        "own hook": lambda: wrap_later(hook=allreduce_hook),
+        "replicate": lambda: compose(lambda model: replicate(model, mesh=init_device_mesh("cpu", (4,)))),
+        "replicate with ddp": lambda: compose(replicate_with_ddp),
+        "own all-reduce": average_in_script,
     }
     found = {name: observe(make) for name, make in setups.items()}
+    rejected = {
+        "own hook": lambda: wrap_later(hook=allreduce_hook),
+        "ddp over other ranks": lambda: wrap_later(mesh["replicate"]),
+        "fsdp1": lambda: wrap_in_fsdp1(False),
+        "fsdp1 later": lambda: wrap_in_fsdp1(True),
+    }
+    found |= {name: catch_error(lambda make=make: observe(make)) for name, make in rejected.items()}
+    found["second hop"] = observe_second_hop()
     found["before the group"] = catch_error(lambda: train(module, early, [dist.get_rank()], [0]))
     model = make_sharded(mesh)
     found["part of an hsdp model"] = catch_error(lambda: OrthDion(model.hidden, replicas=model, lr=1, rank=1))

@@ -1,4 +1,4 @@
-"""With ``replicas``, the optimizer replaces the all-reduce of DDP or HSDP, or warns that it has not."""
+"""With ``replicas``, the optimizer replaces the all-reduce of DDP or HSDP, or rejects the wrapper."""
 
 import pytest
 import torch
@@ -8,7 +8,14 @@ from tests.optim import takeover_checks
 from tests.optim.cases import SETTINGS, Net, train
 from tests.optim.torchrun import run_torchrun
 
-TAKEN_OVER = ["wrapped later", "wrapped later, with a group", "wrapped earlier", "wrapped twice"]
+TAKEN_OVER = [
+    "wrapped later",
+    "wrapped later, with a group",
+    "wrapped earlier",
+    "wrapped twice",
+    "replicate",
+    "replicate with ddp",
+]
 
 
 @pytest.fixture(scope="module")
@@ -24,13 +31,30 @@ def expected():
     return train(model, OrthDion(model, **SETTINGS), range(4))
 
 
-@pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own hook"])
+@pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own all-reduce"])
 def test_updates_match_one_process_and_only_a_second_reduction_warns(ranks, expected, setup):
-    is_averaged = setup == "own hook"
+    is_averaged = setup == "own all-reduce"
     assert torch.equal(ranks[0][setup]["grad"], ranks[2][setup]["grad"]) == is_averaged
     for found in ranks:
         torch.testing.assert_close(found[setup]["params"], expected, rtol=0, atol=1e-10)
         assert [message.partition(":")[0] for message in found[setup]["warnings"]] == ["replicas"] * is_averaged
+
+
+@pytest.mark.parametrize(
+    ("setup", "cause"),
+    [
+        ("own hook", "communication hook"),
+        ("ddp over other ranks", "DistributedDataParallel whose all-reduce"),
+        ("fsdp1", "FullyShardedDataParallel whose all-reduce"),
+        ("fsdp1 later", "FullyShardedDataParallel whose all-reduce"),
+    ],
+)
+def test_a_wrapper_that_cannot_be_taken_over_is_rejected(ranks, setup, cause):
+    assert all(cause in found[setup] for found in ranks)
+
+
+def test_a_fragment_takes_its_second_hop_between_steps(ranks):
+    assert all(found["second hop"] for found in ranks)
 
 
 def test_a_divide_factor_keeps_its_meaning(ranks):
