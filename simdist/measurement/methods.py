@@ -11,13 +11,11 @@ import torch
 from simdist.codecs import Cast
 from simdist.codecs.config import get_cached_codec
 from simdist.optim.automatic_buckets import resolve_buckets, sends_buckets
+from simdist.optim.scenario_optimizer import SCRIPT_PROGRAMS
 from simdist.parallelism.job import Job
 from simdist.planner.step_patterns import combine_patterns, list_method_patterns
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
-from simdist.schedules.every_step import EveryStep
-from simdist.schedules.local.local_sgd import LocalSGD
-from simdist.schedules.local.outer_loop import OuterLoopSchedule
 from simdist.workloads.module_adapter.layout import unit_of
 from simdist.workloads.module_adapter.module_task import ModuleTask
 from simdist.workloads.workload import Task, find_own_layers
@@ -103,10 +101,9 @@ def list_setting_obstacles(scenario: Scenario) -> list[str]:
     """Return the settings without which a real job would be another method."""
     mesh = scenario.mesh
     schedule = scenario.schedule
-    programs = (EveryStep.program, OuterLoopSchedule.program, LocalSGD.program)
     syncs_often = scenario.accumulate > 1 and scenario.accumulate_sync == "every" and mesh.replicas > 1
     obstacles = {
-        f"schedule={schedule.name}": type(schedule).program not in programs,
+        f"schedule={schedule.name}": type(schedule).program not in SCRIPT_PROGRAMS,
         "schedule.membership": getattr(schedule, "membership", None),
         f"optimizer={scenario.optimizer.name}": scenario.optimizer.ascent_radius,
         **{f"mesh.{key}={getattr(mesh, key)}": getattr(mesh, key) > 1 for key in ("stages", "tensor", "experts")},

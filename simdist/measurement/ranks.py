@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,6 +36,7 @@ from simdist.measurement.methods import Window, prepare_scenario
 from simdist.measurement.result_file import edit_result
 from simdist.measurement.trainer import Trainer
 from simdist.optim.automatic_buckets import sends_buckets
+from simdist.optim.ordered_runs import wait_for_issuing
 from simdist.runs.builders import load_task, select_device
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.input_consistency import capture_tensors
@@ -190,7 +192,11 @@ def count_ranks_per_host(hosts: Sequence[str]) -> int:
 def _connect(backend: str, store: Store, place: Placement) -> None:
     try:
         own = PrefixStore("default_pg", store)
-        dist.init_process_group(backend, timeout=_TIMEOUT, world_size=place.ranks, rank=place.rank, store=own)
+        # Without a device, NCCL takes the GPU of LOCAL_RANK or RANK, and not the current one.
+        gpu = torch.device("cuda", torch.cuda.current_device()) if backend == "nccl" else None
+        dist.init_process_group(
+            backend, timeout=_TIMEOUT, world_size=place.ranks, rank=place.rank, store=own, device_id=gpu
+        )
     except RuntimeError as error:
         variable = f"{backend.upper()}_SOCKET_IFNAME"
         raise RunError(
@@ -258,7 +264,9 @@ def _time_computation(
     scenario: Scenario, mesh: DeviceMesh, window: Window, *, is_alone: bool
 ) -> tuple[dict[str, float], CpuUse]:
     """Return this rank's seconds in each phase of a step, and its use of one core."""
-    phases, use = _time_steps(override(scenario, {"overlap.policy": "none"}), mesh, window, is_alone)
+    # The clock sees only this thread, in which a fragment without a delay does all its work.
+    serial = {"overlap.policy": "none"} | ({"schedule.delay": 0} if hasattr(scenario.schedule, "delay") else {})
+    phases, use = _time_steps(override(scenario, serial), mesh, window, is_alone)
     if sends_buckets(scenario):
         # The policy's hooks begin the update within the backward pass, and have a cost of their own.
         overlapped, use = _time_steps(scenario, mesh, window, is_alone)
@@ -296,14 +304,18 @@ def _measure_job(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[s
     batches = [trainer.load_batches(step) for step in range(1, window.steps + 1)]
     counts_bytes = dist.get_backend() == "gloo" and _IO_COUNTERS.exists()
     dist.barrier()
+    count_bytes = _count_written_bytes if counts_bytes else partial(np.full, 2, math.nan)
     rows = []
+    written = count_bytes()
     for micros in batches:
-        written = _count_written_bytes() if counts_bytes else math.nan
         start = read_wall_clock(mesh.device_type)
         loss = trainer.step(micros)
         seconds = read_wall_clock(mesh.device_type) - start
-        sent = _count_written_bytes() - written if counts_bytes else (math.nan, math.nan)
-        rows.append((seconds, float(loss), *sent))
+        # A fragment of Streaming DiLoCo is also sent between the steps.
+        before = written
+        written = count_bytes()
+        rows.append((seconds, float(loss), *(written - before)))
+    wait_for_issuing("fragment")
     durations, losses, payloads, headers = np.mean(_gather(rows), axis=0).T.tolist()
     counts = {"sent_bytes": payloads, "header_bytes": headers} if sum(payloads) > 0 else {"sent_bytes": None}
     return {"measured": {"seconds": durations, "losses": losses, **counts}, "notes": trainer.notes}

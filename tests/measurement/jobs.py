@@ -13,6 +13,8 @@ MODULE = {
     "dataset": f"{__name__}:make_data",
     "batch": 4,
 }
+STREAMING = {"name": "streaming_diloco", "every": 4, "fragments": 2, "delay": 1}
+QUANTIZED = {"name": "error_feedback", "codec": "int4(bucket=64)"}
 with torch.random.fork_rng():
     torch.manual_seed(0)
     SHARED = nn.Sequential(
@@ -47,6 +49,7 @@ def sweep():
         "FSDP": {"mesh.shards": 4, "accumulate": 2, "activation_checkpointing": True, "network.mtu": 1500},
         "HSDP": hybrid | {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 4}, "overlap": "dataflow"},
         "DiLoCo": hybrid | {"schedule": {"name": "diloco", "every": 2}, "mesh.reshard_after_forward": False},
+        "streaming": {"mesh.replicas": 4, "schedule": STREAMING, "compression.replicas": QUANTIZED},
         "sharded module": hybrid | {"workload": MODULE, "accumulate": 2, "accumulate_sync": "shards"},
         "DDP module": {"mesh.replicas": 4, "workload": MODULE, "accumulate": 2, "clip_grad_norm": 0.5},
         "smaller": {"mesh.shards": 2},

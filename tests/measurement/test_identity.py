@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed as dist
 
 import simdist
 from simdist.commands.options import prepend_network
@@ -150,6 +151,15 @@ def test_only_torchrun_states_the_ranks_per_host(monkeypatch):
     assert runner.find_torchrun_placement() == ranks.Placement(1, 4, 2)
     monkeypatch.delenv("LOCAL_WORLD_SIZE")
     assert runner.find_torchrun_placement() == ranks.Placement(1, 4, None)
+
+
+@pytest.mark.parametrize(("backend", "device"), [("nccl", torch.device("cuda", 3)), ("gloo", None)])
+def test_nccl_is_bound_to_the_gpu_on_which_the_rank_computes(monkeypatch, backend, device):
+    found = {}
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+    monkeypatch.setattr(dist, "init_process_group", lambda backend, **options: found.update(options))
+    ranks._connect(backend, dist.HashStore(), ranks.Placement(1, 2, 1))
+    assert found["device_id"] == device
 
 
 def test_a_failed_connection_names_the_interface_variable(monkeypatch, tmp_path):
