@@ -304,6 +304,7 @@ def test_a_pattern_takes_raw_tokens_of_any_name(tmp_path: Path) -> None:
 
 def test_texts_and_tokens_in_one_folder_are_never_mixed(tmp_path: Path) -> None:
     (tmp_path / "README.md").write_text("fine")
+    (tmp_path / "_SUCCESS").touch()
     (tmp_path / "tokenizer.bin").write_bytes(b"\0\1")
     (tmp_path / "a.bin").write_bytes(shard(TOKENS))
     assert tokens_of(tmp_path) == TOKENS.tolist()

@@ -20,7 +20,7 @@ from simdist.workloads.data.token_files import Tokens, is_token_file, read_token
 
 #: Suffixes of raw token files in a folder.
 _RAW_SUFFIXES = (".bin", ".npy", ".ds")
-#: The tokens of a text take at least this share of its size, even if it is stored with metadata.
+#: Binary files of this share of a text's size may be its tokens. It is low, since the text may include metadata.
 _MIN_TOKENIZED_SHARE = 0.05
 #: Number of leading bytes that tell text from binary data.
 _HEAD_BYTES = 1 << 16
@@ -80,7 +80,9 @@ def _check_one_kind(
     texts: list[FileEntry] = []
     binary: list[FileEntry] = []
     for member in others:
-        if not 0 < member.path.stat().st_size < size or not has_metadata_word(member.name):
+        own_size = member.path.stat().st_size
+        is_metadata = own_size < size and has_metadata_word(member.name)
+        if own_size and not is_metadata:
             with member.path.open("rb") as file:
                 (texts if is_text(file.read(_HEAD_BYTES)) else binary).append(member)
     rivals = [member for member in binary if format != "tokens" or _has_raw_suffix(member)]
