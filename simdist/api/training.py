@@ -96,7 +96,7 @@ def run(
                     )
             launch = placement.place(launch, changes)
             count_networks([launch], networks)
-            folder = _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track)
+            folder = _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track, trust)
         else:
             if not isinstance(scenario, Scenario):
                 scenario = load_scenario(str(scenario))
@@ -115,13 +115,18 @@ def run(
 
 
 def _repeat_launch(
-    source: StrPath, settings: LaunchSettings, out: Path | None, ray_address: str | None, track: str | Sequence[str]
+    source: StrPath,
+    settings: LaunchSettings,
+    out: Path | None,
+    ray_address: str | None,
+    track: str | Sequence[str],
+    trust: bool,
 ) -> Path:
     from simdist.launcher.driver.execution import launch_script
-    from simdist.runs.relaunch import check_relaunch
+    from simdist.runs.relaunch import prepare_relaunch
     from simdist.tracking.exporter import Exporter
 
-    check_relaunch(source, settings, print_notice)
+    settings = prepare_relaunch(source, settings, trust, print_notice)
     export = Exporter(track, lambda run, warning: print_notice(warning))
     folder = launch_script(settings, out, ray_address=ray_address, log=print_notice)
     export(folder)

@@ -29,6 +29,7 @@ from simdist.scenario.size_limits import estimate_memory
 from simdist.schedules import Job
 from simdist.settings.named_config import to_plain_data
 from simdist.settings.units import format_epochs, format_size
+from simdist.storage.arguments.masking import mask_settings
 from simdist.storage.unused_settings import drop_shared_notes
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
@@ -61,8 +62,8 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
                 raise
     names = "\n".join(f"#   {name}" for name in gate.blocked)
     return (
-        f"{dump_yaml(read_data(path))}# referenced code that was not loaded or checked (use --trust to load "
-        f"it):\n{names}"
+        f"{dump_yaml(mask_settings(read_data(path)))}# referenced code that was not loaded or checked (use --trust to "
+        f"load it):\n{names}"
     )
 
 
@@ -124,7 +125,7 @@ def check_launch(settings: LaunchSettings) -> str:
     lines = [f"# workers: {settings.workers}", f"# each runs: {describe_command(script)}"]
     if not Path(script.directory, "" if script.module else script.script).exists():
         lines.append("# note: that path does not exist here; set launch.directory or launch.script to run it")
-    return _format(lines, settings.to_yaml())
+    return _format(lines, override(settings, {"launch": mask_settings(settings.to_dict())["launch"]}).to_yaml())
 
 
 def check_scenario(scenario: Scenario) -> str:

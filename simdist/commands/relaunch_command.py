@@ -8,7 +8,7 @@ from typing import Any
 
 from simdist.commands.launch_command import run_launch
 from simdist.machine.terminal import print_notice
-from simdist.runs.relaunch import check_relaunch
+from simdist.runs.relaunch import prepare_relaunch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.storage.staging import open_output
 from simdist.tracking.exporter import Exporter
@@ -21,6 +21,7 @@ def repeat_launch(
     ray_address: str | None,
     track: Sequence[str],
     *,
+    trust: bool,
     quiet: bool,
     as_json: bool,
 ) -> dict[str, Any]:
@@ -29,7 +30,7 @@ def repeat_launch(
     Raises:
         InputError: if the script is not trusted or does not exist.
     """
-    check_relaunch(source, settings, print_notice)
+    settings = prepare_relaunch(source, settings, trust, print_notice)
     export = Exporter(track, lambda run, warning: print_notice(warning))
     with open_output(out, "run", print_notice) as place:
         result = run_launch(settings, place.folder, ray_address, quiet=quiet, as_json=as_json, shown=place.display)

@@ -68,6 +68,17 @@ class ScriptSettings(Settings):
     ranks: tuple[NonNegativeInt, ...] | Literal["all"] = ()
     tokens_per_step: PositiveInt | None = None
 
+    @field_validator("args", mode="before")
+    @classmethod
+    def _check_args(cls, value: object) -> object:
+        """Reject other types without quoting the value, which may be a secret."""
+        if not isinstance(value, list | tuple):
+            raise ValueError(f"got a {type(value).__name__}; expected a list of strings")
+        for index, word in enumerate(value):
+            if not isinstance(word, str):
+                raise ValueError(f"got a value of type {type(word).__name__} at index {index}; expected it in quotes")
+        return value
+
     @field_validator("wire")
     @classmethod
     def _check_wire(cls, value: dict[str, str]) -> dict[str, str]:

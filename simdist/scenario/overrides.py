@@ -51,7 +51,12 @@ def parse_set(texts: Iterable[str]) -> dict[str, Any]:
     changes = {}
     for text in texts:
         key, value = _split(text, "--set")
-        changes[key] = parse_yaml(value, f"--set {text}")
+        try:
+            changes[key] = parse_yaml(value, f"--set {text}")
+        except InputError:
+            if key.startswith("launch.args"):  # the message would quote a script's arguments
+                raise InputError(f"--set {key}: got invalid YAML; expected each argument in double quotes") from None
+            raise
     return changes
 
 
@@ -242,9 +247,10 @@ def _set_nested(data: dict[str, Any], path: list[str], value: Any, key: str) -> 
         parent, inner, section = inner, inner[part], ".".join(path[: i + 1])
         if isinstance(inner, list | tuple) and i == len(outer) - 1 and last.isdecimal():  # optimizer.betas.0
             if int(last) >= len(inner):
-                raise InputError(f"{key}: index out of range for {list(inner)}; expected 0 to {len(inner) - 1}")
+                raise InputError(f"{key}: index out of range; expected 0 to {len(inner) - 1}")
             inner = parent[part] = list(inner)
         elif not isinstance(inner, dict):
-            raise InputError(f"{key}: got a nested key, but {section!r} is {inner!r}; expected {section}=VALUE")
+            got = "a list" if isinstance(inner, list | tuple) else repr(inner)
+            raise InputError(f"{key}: got a nested key, but {section!r} is {got}; expected {section}=VALUE")
     # Worker indices are integer keys, as in compute.speeds.3.
     inner[int(last) if last.isdecimal() else last] = value

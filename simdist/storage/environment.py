@@ -53,6 +53,7 @@ from simdist.machine.numerics_fingerprint import (
     diff_fingerprints,
     merge_fingerprints,
 )
+from simdist.storage.arguments.masking import mask_command
 
 #: packages whose versions a result may depend on
 PACKAGES = ("torch", "numpy", "ray", "pyarrow", "networkx", "pydantic")
@@ -137,7 +138,7 @@ def describe_machine() -> dict[str, Any]:
             "processor": platform.machine(),
             "cpus": os.cpu_count(),
         },
-        "command": sys.argv,
+        "command": mask_command(sys.argv),
     }
 
 

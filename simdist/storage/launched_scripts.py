@@ -10,7 +10,7 @@ from typing import Any
 
 from simdist.program.mesh_shape import parse_axis
 from simdist.settings.units import format_size
-from simdist.url_redaction import redact_arguments
+from simdist.url_redaction import redact
 
 #: Number of hexadecimal digits of a script's hash that identify its version in comparisons.
 _VERSION_DIGITS = 8
@@ -29,12 +29,12 @@ def add_script_version(scenario: Mapping[str, Any], environment: Mapping[str, An
 
 
 def format_words(words: Sequence[str]) -> str:
-    r"""Join words as in a shell command, on one line and without credentials or control characters.
+    r"""Join words as in a shell command, on one line and without control characters or the credentials of URLs.
 
     >>> print(format_words(["train.py", "--name", "a b\n"]))
     train.py --name 'a b\n'
     """
-    text = shlex.join(redact_arguments(words))
+    text = shlex.join(map(redact, words))
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
 
 

@@ -25,6 +25,7 @@ from simdist.files.folder_format import check_format
 from simdist.files.yaml_io import parse_yaml
 from simdist.settings import Settings
 from simdist.storage.arrow_arrays import to_float64
+from simdist.storage.migration.arguments import mask_former_arguments
 from simdist.storage.migration.records import infer_timing_revision
 from simdist.storage.migration.steps import upgrade_environment, upgrade_settings, upgrade_summary
 from simdist.storage.numerics import TIMING_REVISION
@@ -325,7 +326,7 @@ def read_summary(folder: Path) -> dict[str, Any]:
 
 def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
     """Return stored settings in the current format; raise InputError if the file is unreadable or fails ``model``."""
-    return upgrade_settings(read_unmigrated_yaml(path, model))
+    return upgrade_settings(mask_former_arguments(read_unmigrated_yaml(path, model)))
 
 
 def read_unmigrated_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:

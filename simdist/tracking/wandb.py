@@ -8,15 +8,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
+from simdist.storage.arguments.masking import mask_command
 from simdist.tracking.tracker import PROJECT, RunMetadata, Tracker, is_successful, trackers
-from simdist.url_redaction import redact_arguments
 
 
 @contextmanager
 def _redact_argv() -> Iterator[None]:
     """Hide credentials from W&B, which records ``sys.argv`` when a run starts."""
     original = sys.argv
-    sys.argv = redact_arguments(original)
+    sys.argv = mask_command(original)
     try:
         yield
     finally:

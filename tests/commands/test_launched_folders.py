@@ -246,6 +246,7 @@ def test_plots_draw_what_was_recorded(launch: Launch) -> None:
 
 def test_arguments_stay_text(launch: Launch, call: Call) -> None:
     launch("a")
+    Path(MARKUP).mkdir(parents=True)  # only an existing path is shown with such characters
     folder = launch("b", MARKUP)
     status, latex, _ = call("report", "runs", "--csv", "csv", "--latex")
     assert (status, "\\input{" in latex) == (0, False)

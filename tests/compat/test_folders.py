@@ -398,6 +398,17 @@ def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_host")
+@pytest.mark.parametrize("release", ["13781ea2"])
+@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+def test_rerun_of_a_launch_asks_for_its_masked_argument_and_is_the_same_method(cli, call):
+    status, _, errors = call("run", "masked_launch", "--out=new")
+    assert (status, errors.count("--set"), "launch.args.1=" in errors) == (2, 1, True)
+    cli("run masked_launch --out=new --set=launch.args.1=renewed")
+    assert cli("compare masked_launch new")["settings"] == {}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", RELEASES[2:5])
 @pytest.mark.limit(1)
 @pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")

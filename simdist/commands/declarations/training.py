@@ -111,7 +111,9 @@ def run(
 
             launch = placement.place(launch, fixed)
             count_networks([launch], networks)
-            result = repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
+            result = repeat_launch(
+                scenario, launch, out, ray_address, track or (), trust=trust, quiet=quiet, as_json=as_json
+            )
             return _add_retimings(result, out, retime, launch)
         resolved = placement.place(load_scenario(scenario), fixed) if placement else load_scenario(scenario, overrides)
         check_retiming(resolved, networks)

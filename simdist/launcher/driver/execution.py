@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,8 +40,9 @@ from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
 from simdist.settings.units import format_size
+from simdist.storage.arguments.masking import mask_argument_copies, mask_command
+from simdist.storage.arguments.repetition import store_arguments
 from simdist.timing.compute.settings import ComputeSettings
-from simdist.url_redaction import redact_argument_copies
 
 _RESTARTS = {LATE_PARTIAL_BACKWARD: "with launch.fast_forward=false", LATE_END_STEP: "with only its own steps"}
 #: The functions that start processes, and Lightning's strategy that does so.
@@ -74,10 +76,15 @@ def launch_script(
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     check_torch_version()
+    # From here on, only the ranks get the full arguments.
+    args = settings.launch.args
+    settings = override(settings, {"launch.args": store_arguments(settings.launch, log)})
     reasons: set[str] = set()
     while True:
         try:
-            return _attempt_launch(settings, out, ray_address, stdout, log, measured, LATE_END_STEP not in reasons)
+            return _attempt_launch(
+                settings, args, out, ray_address, stdout, log, measured, LATE_END_STEP not in reasons
+            )
         except AbandonedLaunchError as error:
             reasons.add(str(error))
             log(f"the script {error}, so it starts again {_RESTARTS[str(error)]}")
@@ -87,6 +94,7 @@ def launch_script(
 
 def _attempt_launch(
     settings: LaunchSettings,
+    args: tuple[str, ...],
     out: Path | None,
     ray_address: str | None,
     stdout: int | None,
@@ -95,11 +103,12 @@ def _attempt_launch(
     finds_updates: bool,
 ) -> Path:
     speed = MeasuredLaunch(settings, measured)
-    spec = replace(build_spec(settings), finds_updates=finds_updates)
+    spec = replace(build_spec(settings), args=args, finds_updates=finds_updates)
+    mask = partial(mask_argument_copies, words=args, masked=settings.launch.args)
     losses = read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": spec.hash_script(), "notes": []}
     # A program that calls simdist.launch may have received the script's secrets under any name.
-    environment["command"] = [redact_argument_copies(word, spec.args) for word in sys.argv]
+    environment["command"] = [*map(mask, mask_command(sys.argv))]
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
         folder = recorder.folder
@@ -141,15 +150,15 @@ def _attempt_launch(
         except (InputError, RunError) as error:
             outcome = outcome._replace(error=str(error))
         if outcome.error:
-            outcome = outcome._replace(error=redact_argument_copies(outcome.error, spec.args))
+            outcome = outcome._replace(error=mask(outcome.error))
         if status != "done":
             results.record.finish(complete=False)
         notes = [
             *review_nodes(settings),
             *speed.notes,
-            *outcome.notes,
+            *map(mask, outcome.notes),
             *review_shapes(outcome.shapes),
-            *file_notes,
+            *map(mask, file_notes),
             *(_review(results, outcome) if status == "done" else ()),
         ]
         entries: dict[str, Any] = {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes}

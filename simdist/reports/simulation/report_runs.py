@@ -101,7 +101,9 @@ def _copy_run(run: Run, copy: Path, sites: SiteOptions, fixed: Mapping[str, Any]
             if file.suffix in _RESULT_SUFFIXES and file.name != "network.yaml" and file.is_file():
                 shutil.copyfile(file, copy / file.name)
         scenario = redact_data({**run.saved, **read_yaml(retimed / "network.yaml")})
-    write_json(copy / "environment.json", {**run.environment, "timing_revision": TIMING_REVISION})
+    # Earlier releases stored the command with the script's arguments, and the copy is shared with the report.
+    environment = {key: value for key, value in run.environment.items() if key != "command"}
+    write_json(copy / "environment.json", {**environment, "timing_revision": TIMING_REVISION})
     Recorder(copy).write_scenario(dump_settings(scenario))
     write_json(copy / "summary.json", {**run.summary, "overridden": [*fixed], **result.rows[0][1]})
     return result.notes
