@@ -37,6 +37,7 @@ from simdist.settings.registry import format_call, parse_call, to_absolute_impor
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.settings import complete_speed_settings
 from simdist.timing.overlap import Dataflow, NoOverlap
+from simdist.url_redaction import MASK
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -245,12 +246,12 @@ def _set_nested(data: dict[str, Any], path: list[str], value: Any, key: str) -> 
         if inner.get(part) is None:  # Setting a key enables a section that is null by default.
             inner[part] = {}
         parent, inner, section = inner, inner[part], ".".join(path[: i + 1])
+        shown = [MASK] * len(inner) if section == "launch.args" else inner  # a script's arguments may be secrets
         if isinstance(inner, list | tuple) and i == len(outer) - 1 and last.isdecimal():  # optimizer.betas.0
             if int(last) >= len(inner):
-                raise InputError(f"{key}: index out of range; expected 0 to {len(inner) - 1}")
+                raise InputError(f"{key}: index out of range for {shown!r}; expected 0 to {len(inner) - 1}")
             inner = parent[part] = list(inner)
         elif not isinstance(inner, dict):
-            got = "a list" if isinstance(inner, list | tuple) else repr(inner)
-            raise InputError(f"{key}: got a nested key, but {section!r} is {got}; expected {section}=VALUE")
+            raise InputError(f"{key}: got a nested key, but {section!r} is {shown!r}; expected {section}=VALUE")
     # Worker indices are integer keys, as in compute.speeds.3.
     inner[int(last) if last.isdecimal() else last] = value
