@@ -217,7 +217,7 @@ class Session:
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
             **self.host.outline.sizes,
-            **({} if epochs_per_step is None else {"epochs": len(rows) * epochs_per_step}),
+            **({} if epochs_per_step is None else {"epochs": _count_batches(rows) * epochs_per_step}),
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),
@@ -238,6 +238,12 @@ class Session:
         self.tracker_logger.end(rows, summary)
         self.hooks.publish(self.recorder.folder)
         return summary
+
+
+def _count_batches(rows: Sequence[Mapping[str, Any]]) -> float:
+    """Return the examples of the steps in ``rows`` in units of the first step's, since a schedule may enlarge it."""
+    sizes = [row.get("batch_size") or 1 for row in rows]
+    return math.fsum(sizes) / sizes[0] if sizes else 0.0
 
 
 def _describe_val_loss(rows: Sequence[Mapping[str, Any]], evaluation_of: str) -> str:

@@ -98,6 +98,12 @@ def test_replacement_draws_each_window_independently(base):
     assert read_first_columns(override(base, {"workload.sampling": "replacement"})) == expected
 
 
+def test_a_growing_batch_draws_its_further_examples_independently_and_counts_them(base, tmp_path):
+    scenario = override(base, {"steps": 3, "schedule": {"name": "adadagrad", "eta": 1e-3, "max_batch": 48}})
+    assert build_task(scenario).batch(1, 2)[0][:, 0].tolist() == sample_indices(0, "batch", 2, 24, 24, 896).tolist()
+    assert simdist.run(scenario, tmp_path / "run", progress=False).summary["epochs"] == pytest.approx(5 * 96 / 900)
+
+
 def make_model():
     return torch.nn.Linear(1, 1)
 

@@ -72,7 +72,8 @@ class IndexSampler:
     def sample(self, slot: int, step: int) -> Indices:
         """Return the offsets in the data of the examples in micro-batch ``slot`` of ``step`` (from 1), [batch]."""
         size = self.batch_size
-        if not self.shuffles:
+        # A schedule that enlarges the batch asks for further slots, whose positions would be those of the next step.
+        if not self.shuffles or slot not in self._slots:
             return sample_indices(self.seed, "batch", step, slot * size, size, self.length - self.window + 1).numpy()
         first = ((step - 1) * len(self._slots) + slot - self._slots.start) * size
         return shuffle(f"{self.seed}/batch", self._section_ends, self.window, first, size)
