@@ -33,7 +33,7 @@ from simdist.program.random import normal
 from simdist.ray.cluster import keep_connected
 from simdist.workloads import ByteGPT
 
-MODEL = ByteGPT(width=64, depth=4, context=64, batch=8)
+MODEL = ByteGPT(width=64, depth=4, context=64, batch=8, sampling="replacement")
 SEED = 0
 STEPS = 40
 MATRIX_LR = 0.02

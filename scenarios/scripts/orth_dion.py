@@ -98,10 +98,11 @@ def train(shards: int, steps: int, dtype: torch.dtype, device: torch.device, **o
 
 
 def scenario() -> simdist.Scenario:
+    data = {"dataset": make_data, "batch": BATCH, "sampling": "replacement"}  # as TensorBatches draws them
     return simdist.Scenario(
         name="orth-dion-script",
         steps=STEPS,
-        workload={"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH},
+        workload={"name": "module", "model": make_model, "loss": compute_loss, **data},
         mesh=simdist.MeshSettings(replicas=2, shards=2),
         optimizer={"name": "orth_dion", **SETTINGS},
     )

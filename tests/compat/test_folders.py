@@ -82,9 +82,10 @@ def expect_warning(release):
 
 def list_changed_defaults(release, kind="run"):
     """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
+    changed = {"workload.sampling", "workload.validation_batches"} if kind == "plan" else set()
     if FORMATS[release] >= 8:
-        return set()
-    changed = {"evaluation.every"}
+        return changed
+    changed.add("evaluation.every")
     if kind != "events":  # which trains with SGD and cannot overlap
         changed |= {"optimizer.auxiliary.lr", "optimizer.left_factor"}
         changed |= {f"overlap.{key}" for key in Dataflow.model_fields}

@@ -19,7 +19,7 @@ from tests.compat.settings_snapshot import REQUIRED, take_snapshot
 
 RELEASED = json.loads((locate_fixtures(RELEASES[-1]) / "settings.json").read_text())
 REMOVED_KEYS = set()
-CHANGED_DEFAULTS = set()
+CHANGED_DEFAULTS = {"validation_batches"}
 BASE = {
     "steps": 1,
     "workload": {"name": "teacher"},

@@ -142,7 +142,7 @@ def test_wafl_moves_the_inputs_of_a_linear_loss_by_the_closed_form():
 
 def test_wafl_on_a_module_moves_the_inputs_and_not_the_targets():
     task = make_job(configure(MODULE, 1)).task
-    params, (x, y) = task.initial(), task.batch(1, 1)
+    params, (x, y) = task.initial(), task.batch(0, 1)  # the server has no batch
     z = x + 10 * len(x) * torch.func.grad(compute_loss, 1)(params, (x, y))[0]
     found = train(MODULE, 1, 2, schedule={"name": "wafl", "every": 1, "iterations": 1})
     assert_close(found, subtract(params, compute_gradient(params, (z, y)), 0.1))

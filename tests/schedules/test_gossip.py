@@ -102,7 +102,7 @@ def by_hand(chosen: Scenario) -> dict[str, Tensor]:
     """Return the mean of the replicas, trained one after the other by SGD with momentum and mixed by the matrix."""
     settings = chosen.schedule
     replicas, shards = chosen.mesh.replicas, chosen.mesh.shards
-    task = chosen.workload.build(chosen.seed, torch.float64, torch.device("cpu"))
+    task = build_task(chosen)
     models = [task.initial() for _ in range(replicas)]
     speeds = [{name: torch.zeros_like(x) for name, x in models[0].items()} for _ in range(replicas)]
 

@@ -6,6 +6,7 @@ import torch
 import simdist
 from simdist.errors import InputError
 from simdist.runs.builders import build_task
+from simdist.scenario.overrides import override
 from simdist.schedules.local.membership import Membership
 from tests.engines.events import trained
 from tests.runs.resumed_runs import cut, same_run
@@ -111,9 +112,12 @@ def test_the_last_replica_does_not_compress():
 @pytest.mark.slow
 def test_absent_replicas_are_left_out_of_the_batch_norm_statistics():
     schedule = {"name": "local_sgd", "every": 2}
-    alone = trained(batch_norm_scenario(schedule | {"membership": []}, 5, mesh={"replicas": 1}))
+    drawn = {"workload.sampling": "replacement"}  # the first replica's batches then do not depend on the others
+    alone = trained(override(batch_norm_scenario(schedule | {"membership": []}, 5, mesh={"replicas": 1}), drawn))
     crashed = schedule | {"membership": events((2, 1, "crash"), (1, 2, "crash"))}
-    torch.testing.assert_close(trained(batch_norm_scenario(crashed, 5)).params, alone.params, rtol=0, atol=0)
+    torch.testing.assert_close(
+        trained(override(batch_norm_scenario(crashed, 5), drawn)).params, alone.params, rtol=0, atol=0
+    )
 
 
 @pytest.mark.slow

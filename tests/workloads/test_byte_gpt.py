@@ -12,8 +12,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from simdist.workloads import ByteGPT
 from simdist.workloads.byte_gpt import ByteGPTTask, _attend
-from simdist.workloads.data.corpus_loading import load_corpus
 from simdist.workloads.decoder_blocks import apply_rotary
+from tests.workloads.corpora import read_corpus
 
 CPU = torch.device("cpu")
 TINY = ByteGPT(width=32, depth=2, heads=2, context=24, batch=4)
@@ -83,7 +83,7 @@ def test_rotary_scores_depend_on_the_distance_alone(task: ByteGPTTask) -> None:
 
 
 def test_validation_windows_span_the_held_out_part(task: ByteGPTTask) -> None:
-    held_out = load_corpus("stdlib").validation.long()
+    held_out = read_corpus("stdlib").validation.long()
     first, last = task.validation[0][0][0], task.validation[-1][0][-1]
     assert torch.equal(first, held_out[: TINY.context + 1])
     assert torch.equal(last, held_out[-TINY.context - 1 :])

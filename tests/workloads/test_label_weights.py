@@ -46,7 +46,7 @@ def trainer(corpus, tmp_path_factory):
         def get_train_dataloader(self):
             return torch.utils.data.DataLoader(rows, batch_size=None)
 
-    task = build_task(scenario(corpus))
+    task = build_task(scenario(corpus, accumulate=8))
     batches = [task.batch(slot, step + 1) for step in range(STEPS) for slot in range(8)]
     rows = [{"input_ids": x, "labels": F.pad(y[:, :-1], (1, 0), value=-100)} for x, y in batches]
     model = transformers.LlamaForCausalLM(task.module.config)

@@ -20,6 +20,7 @@ from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError, format_install_command
 from simdist.optimizers import AdamW
 from simdist.program.objective import RngKey
+from simdist.runs.builders import build_task
 from simdist.workloads import Transformers, Unit
 
 CPU, META = torch.device("cpu"), torch.device("meta")
@@ -77,7 +78,7 @@ def test_it_trains_as_a_plain_loop_over_the_same_model(corpus: str, tmp_path: Pa
     )
     run = simdist.run(scenario, out=tmp_path / "run")
 
-    task = workload.build(0, torch.float64, CPU)
+    task = build_task(scenario)
     model = GPT2LMHeadModel(GPT2Config(vocab_size=256, **GPT2, **WITHOUT_DROPOUT, bos_token_id=None, eos_token_id=None))
     model.double().load_state_dict(task.initial(), strict=False)  # the head is the embedding
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.0)

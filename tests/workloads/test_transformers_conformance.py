@@ -13,6 +13,7 @@ import simdist
 from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.program.objective import RngKey
+from simdist.runs.builders import build_task
 from simdist.workloads import ModuleWorkload, Transformers
 from simdist.workloads.config_snapshots import take_snapshot
 from simdist.workloads.hugging_face import load_stored_config
@@ -49,8 +50,9 @@ def own_loss(model, batch):
 
 def check_against(model, auto_class, workload, out):
     """Compare one step of SGD with ``model``, then reload the result."""
-    run = simdist.run(simdist.Scenario(steps=1, workload=workload, optimizer=SGD(lr=1.0)), out, progress=False)
-    task = workload.build(0, torch.float32, CPU)
+    scenario = simdist.Scenario(steps=1, workload=workload, optimizer=SGD(lr=1.0))
+    run = simdist.run(scenario, out, progress=False)
+    task = build_task(scenario)
     assert sum(x.numel() for x in task.initial().values()) == model.num_parameters()
     with task.around(RngKey(0, 1)):  # the same dropout
         loss = own_loss(model.train(), task.batch(0, 1))

@@ -17,6 +17,7 @@ from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.scenario import MeshSettings
 from simdist.workloads import ByteGPT, Task, Workload
+from simdist.workloads.data.index_sampler import Sampling
 
 
 class Autocast(Task):
@@ -28,6 +29,7 @@ class Autocast(Task):
         self._inner, self._device = inner, device
         self.units = inner.units
         self.data_hash = inner.data_hash
+        self.sampler = inner.sampler
         self.samples_per_step = inner.samples_per_step
         self.validation: Sequence[Any] = inner.validation
 
@@ -53,6 +55,7 @@ class AutocastDecoder(Workload):
     # chosen to reach 124M parameters despite the small byte vocabulary
     hidden: int = 3456
     batch: int = 8
+    sampling: Sampling = "shuffled"
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> Task:
         shape = {name: getattr(self, name) for name in ("width", "depth", "heads", "context", "hidden", "batch")}

@@ -130,7 +130,7 @@ def run_gloo_rank(job: Namespace, rank: int) -> None:
 
     workers = job.replicas * job.shards
     dist.init_process_group("gloo", rank=rank, world_size=workers)
-    task: Any = decoder(arguments(__doc__).parse_args(["--model", job.model, "--batch", "1"]))
+    task: Any = decoder(arguments(__doc__).parse_args(["--model", job.model, "--batch", "1", f"--workers={workers}"]))
     model: Any = Decoder(task)
     if job.shards > 1:
         mesh = init_device_mesh("cpu", (job.replicas, job.shards), mesh_dim_names=("replicas", "shards"))

@@ -18,6 +18,7 @@ from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import batches
 from simdist.optimizers import OrthDion
 from simdist.program.random import normal
+from simdist.runs.builders import build_task
 from simdist.scenario.overrides import override, parse_set
 
 
@@ -42,7 +43,7 @@ def main() -> None:
     rule, warmup = scenario.optimizer, scenario.lr_schedule.warmup
     assert isinstance(rule, OrthDion)
     assert scenario.steps <= warmup, "the loop implements only the linear warm-up"
-    task = scenario.workload.build(scenario.seed, torch.float32, torch.device("cpu"))
+    task = build_task(scenario)
     params = leaves_of(task)
     hidden = [spec for unit in task.units for spec in unit.params if spec.role == "matrix"]
     matrices = []

@@ -44,6 +44,8 @@ def decoder(given: argparse.Namespace) -> Task:
         validation_batches=1,
     )
     task = settings.build(0, torch.float32, torch.device(given.device))
+    assert task.sampler is not None
+    task.sampler.start_run(range(given.workers), given.steps, settings.sampling)
     return Autocast(task, given.device) if given.autocast else task
 
 

@@ -25,7 +25,8 @@ from simdist.workloads.workload import Task
 STAGES, MICRO_BATCHES, SEED = 3, 5, 0
 ORDERS = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
 #: One block per stage.
-MODEL = Decoder(width=16, depth=STAGES, heads=2, hidden=24, vocabulary=257, context=8, batch=2, validation_batches=1)
+SIZES = {"width": 16, "depth": STAGES, "heads": 2, "hidden": 24, "vocabulary": 257, "context": 8}
+MODEL = Decoder(**SIZES, batch=2, validation_batches=1, sampling="replacement")
 
 
 class StageModule(nn.Module):
