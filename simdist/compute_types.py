@@ -200,6 +200,20 @@ class PassOperators(NamedTuple):
         return self.scale(factor)._replace(operands=operands, weights=self.weights, calls=self.calls)
 
 
+class DtypeFlops(NamedTuple):
+    """The FLOPs of the attention, or of the other matmuls and convolutions, that a forward pass ran in one dtype.
+
+    Attributes:
+        dtype: "" stands for that of the parameters.
+        backward: The FLOPs of their gradients, as far as the forward pass shows them.
+    """
+
+    dtype: MatmulDtype
+    is_attention: bool
+    forward: float
+    backward: float
+
+
 def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None:
     """Sum the FLOP, element and call counts of several passes, skipping None. Return None if all are None."""
     known = [part for part in parts if part is not None]

@@ -57,6 +57,8 @@ class Float16(Cast):
     dtype: ClassVar[torch.dtype] = torch.float16
 
     def encode(self, x: Tensor, noise: Noise) -> Payload:
+        if x.dtype == self.dtype:  # loss scaling must see that a sum has overflowed
+            return (x,)
         limit = torch.finfo(torch.float16).max
         # clamp preserves NaN, so divergence stays visible.
         return (x.clamp(-limit, limit).to(self.dtype),)

@@ -56,7 +56,7 @@ def run_micro_batch(
     """
 
     def scale_loss(loss: Tensor) -> Tensor:
-        scaled = scale_for_accumulation(loss, objective)
+        scaled = scale_for_accumulation(objective.scaler.apply(loss) if objective.scaler else loss, objective)
         return scaled * workers if workers > 1 else scaled
 
     with objective.around(micro.draw):
@@ -72,7 +72,7 @@ def run_micro_batch(
             result = MicroBatchResult(value.detach(), reached, after)
     for name in result.gradients:
         reject_unexpected_gradient(name, micro, objective)
-    return result
+    return result.unscale(objective.scaler)
 
 
 def fill_missing_gradients(total: Params, objective: Objective, params: Params) -> Params:

@@ -22,6 +22,7 @@ from simdist.measurement.model import FunctionalModel, ModuleModel
 from simdist.optim import build_optimizer
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.runs.builders import load_task
+from simdist.runs.precision import select_loss_scale
 from simdist.scenario import Scenario
 from simdist.workloads.module_adapter.module_task import ModuleTask
 
@@ -41,8 +42,11 @@ class Trainer:
         self._mesh = mesh
         self._task = task = load_task(scenario)
         param_dtype, reduce_dtype = select_fsdp_dtypes(scenario)
-        if scenario.precision.param_dtype is None and param_dtype != scenario.torch_dtype:
-            task.output_dtype = task.output_dtype or scenario.torch_dtype  # wire.params does not round the loss
+        scale = select_loss_scale(scenario, task)
+        interval = scenario.precision.growth_interval
+        self._scaler = torch.amp.GradScaler(
+            mesh.device_type, scale or 1.0, growth_interval=interval, enabled=bool(scale)
+        )
         model = ModuleModel(task, param_dtype) if isinstance(task, ModuleTask) else FunctionalModel(task)
         self._model: Any = model
         if scenario.activation_checkpointing == "full":
@@ -94,10 +98,11 @@ class Trainer:
             with self._task.around(micro.draw), self._model.no_sync() if defers else nullcontext():
                 loss = self._model(micro) * weight
                 end_phase("forward")
-                loss.backward()
+                torch.autograd.backward(self._scaler.scale(loss))
                 end_phase("backward")
             losses.append(loss.detach())
-        self._optimizer.step()
+        self._scaler.step(self._optimizer)
+        self._scaler.update()
         self._scheduler.step()
         self._optimizer.zero_grad()
         end_phase("optimizer")

@@ -71,6 +71,8 @@ UNCARRIED = {
     "evaluation.ema": "use torch.optim.swa_utils",
     "evaluation.swa": "use torch.optim.swa_utils",
 }
+#: Changed settings that ask a script for nothing.
+_NO_OPS = (("precision.output_dtype", "unchanged"), ("precision.loss_scale", None))
 
 
 def check_supported(scenario: Scenario, model: nn.Module) -> None:
@@ -125,7 +127,7 @@ def _iter_left_out(section: Settings, data: Mapping[str, Any], prefix: str) -> I
         default = field.get_default(call_default_factory=True)
         if isinstance(value, Settings) and default is not None:
             yield from _iter_left_out(value, data.get(name, {}), f"{key}.")
-        elif value != default and (value or default):
+        elif value != default and (value or default) and (key, value) not in _NO_OPS:
             yield key, data.get(name, value)
 
 

@@ -9,8 +9,10 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import add_operators
+from simdist.parallelism.dtype_split import PassPart, split_by_dtype
 from simdist.parallelism.layout import Values
-from simdist.parallelism.pass_order import describe_recomputation
+from simdist.parallelism.loss_scaling import make_scaler
+from simdist.parallelism.pass_order import describe_recomputation, issue_parts
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
@@ -58,13 +60,18 @@ async def measure_gradient_noise(
     full = {name: job.precision.computing(x) for name, x in full.items()}
     buffers = state.buffers | {piece.name: full[piece.name] for piece in replica.mutable_pieces}
     dtype = torch.promote_types(state.params[0].dtype, torch.float32)
+    if (scaler := make_scaler(job, state)) is not None:
+        scaler.dtype = dtype
 
     def flatten(gradients: Values) -> Tensor:
         return torch.cat([gradients[p.name].flatten(-len(p.shape)) for p in replica.layout.moving], -1).to(dtype)
 
     async def compute_gradient(micro: int) -> Tensor:
         await _simulate_pass(replica, testing, job.batch_costs.select(worker, step, micro))
-        gradients = worker.ops.gradients(replace(job.objective(step, (micro,)), count=1), full, buffers)
+        objective = replace(job.objective(step, (micro,), scaler=scaler), count=1)
+        if scaler is not None:
+            objective = replace(objective, accumulation_dtype=dtype)
+        gradients = worker.ops.gradients(objective, full, buffers)
         packed = gradients.packed(flatten, "own")
         gradients.release()
         return worker.ops.realize(packed)
@@ -106,5 +113,7 @@ async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -
         operators += [segment.backward_operators, recomputed]
     numel = sum(unit.numel for unit in replica.layout.units)
     traffic = 3 * numel * getattr(torch, job.computes_in).itemsize
-    await worker.compute_pass(flops, "forward and backward", traffic, job.computes_in, add_operators(operators))
+    traced = [one for segment in forward for one in segment.dtypes]
+    parts = split_by_dtype(PassPart(job.computes_in, flops, add_operators(operators)), traced)
+    await issue_parts(worker, [("forward and backward", traffic, parts)])
     await worker.compute(3.0 * numel, "sums", memory_bytes=traffic, work="elementwise", kernels=2)

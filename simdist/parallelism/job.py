@@ -16,14 +16,16 @@ from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.swa import SWASettings
+from simdist.parallelism.dtype_split import PassPart, split_by_dtype
 from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout, Sharding
 from simdist.parallelism.local_step import GradientRule, GradientTransform
-from simdist.parallelism.pass_order import sequential_segments
+from simdist.parallelism.pass_order import issue_parts, sequential_segments
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
 from simdist.program import MeshShape, Worker
 from simdist.program.forward_segment import CostScales
+from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
 
 if TYPE_CHECKING:
@@ -139,6 +141,7 @@ class Job:
         ema: Decay of an exponential moving average of the parameters, which validation then uses. None disables it.
         precision: The mixed-precision policy.
         computes_in: The dtype of matmul operands (:attr:`simdist.scenario.scenario.Scenario.computes_in`).
+        reduces_in: The dtype in which gradients are summed (:attr:`simdist.scenario.scenario.Scenario.reduces_in`).
         weight_decay_groups: Maps parameter name patterns to weight decay. The last match wins.
         notes: Notices to show the user before the run.
         clips_replicas: Whether ``clip_grad_norm`` limits each replica's own gradient instead of their mean.
@@ -203,6 +206,7 @@ class Job:
     evaluates_shards: bool = False
     pads_stacks: bool = False
     secondary_shards: int = 1
+    reduces_in: torch.dtype = torch.float32
 
     @property
     def gradient_rule(self) -> GradientRule | None:
@@ -324,13 +328,19 @@ class Job:
         return tuple((micro,) for micro in micros) if self.sync_every else (micros,)
 
     def objective(
-        self, step: int, micros: Sequence[int] = (0,), data_shard: int | None = None, *, counts_unlabeled: bool = False
+        self,
+        step: int,
+        micros: Sequence[int] = (0,),
+        data_shard: int | None = None,
+        *,
+        counts_unlabeled: bool = False,
+        scaler: LossScaler | None = None,
     ) -> Objective:
         """Return the loss function and data loader for the micro-batches with the indices ``micros`` in ``step``.
 
         Each loss is divided by the number of micro-batches per step. ``data_shard`` selects another dataset partition.
         If unused parameters are tracked, the loss is a vector. ``counts_unlabeled`` then appends the number of
-        micro-batches without labels to that vector.
+        micro-batches without labels to that vector. ``scaler`` applies the step's loss scale.
         """
         task = self.task
         count = self.accumulate
@@ -356,6 +366,8 @@ class Job:
             differentiate=task.differentiate,
             stacked_loss=self.stacked_loss,
         )
+        if scaler is not None:
+            objective = objective.override(scaler=scaler)
         for transform in self.transforms:
             objective = transform.adapt(objective, step, micros, data_shard)
         return objective
@@ -399,7 +411,9 @@ class Job:
             for part, count in ((segment.forward_operators, forward), (segment.backward_operators, backward))
         )
         if flops:
-            await worker.labelled(what).compute_pass(flops, what, 0.0, self.computes_in, operators)
+            traced = [one for segment in segments for one in segment.dtypes]
+            parts = split_by_dtype(PassPart(self.computes_in, flops, operators), traced)
+            await issue_parts(worker.labelled(what), [(what, 0.0, parts)])
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""

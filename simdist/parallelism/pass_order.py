@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 import torch
 
-from simdist.compute_types import Checkpointing, MatmulDtype, PassOperators, derive_recomputation
+from simdist.compute_types import Checkpointing, DtypeFlops, MatmulDtype, PassOperators, derive_recomputation
+from simdist.parallelism.dtype_split import PassPart, split_by_dtype
 from simdist.parallelism.unit_layout import UnitLayout
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales, ForwardSegment
@@ -38,6 +39,7 @@ class SegmentPass(NamedTuple):
         frees: Whether the unit's unsharded parameters are freed after this segment.
         stretch: Position of the segment in the model's forward pass, or None if ``runs`` is False.
         forward_operators, backward_operators: FLOP, element and kernel counts of matmuls and attention, if known.
+        dtypes: The proportions of the dtypes in which its matmuls run, if any differs from that of the parameters.
     """
 
     unit: UnitLayout
@@ -51,6 +53,7 @@ class SegmentPass(NamedTuple):
     stretch: int | None = None
     forward_operators: PassOperators | None = None
     backward_operators: PassOperators | None = None
+    dtypes: tuple[DtypeFlops, ...] = ()
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
         """Return this piece of an FSDP unit's computation with its FLOPs rescaled, e.g. for a longer sequence.
@@ -134,6 +137,7 @@ def build_pass_order(
             stretch=index,
             forward_operators=_set_weights(segment.forward_operators, weights),
             backward_operators=_set_weights(segment.backward_operators, 2 * weights),
+            dtypes=segment.dtypes,
         )
 
     forward = []
@@ -198,33 +202,39 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
 async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype, float8: bool = False) -> None:
     """Simulate the forward compute time of ``segment``, the part of an FSDP unit between calls of other units.
 
-    Matmuls are timed in the dtype ``format``. ``float8`` overrides that dtype unless the segment is in the root unit.
+    Matmuls that run in the parameters' dtype are timed in ``format``. ``float8`` overrides that except in the root.
     """
-    forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * getattr(torch, format).itemsize
-    dtype = _select_matmul_dtype(segment, format, float8)
-    await forward.compute_pass(segment.forward_flops, "forward", weights, dtype, segment.forward_operators)
+    whole = PassPart(_select_matmul_dtype(segment, format, float8), segment.forward_flops, segment.forward_operators)
+    parts = split_by_dtype(whole, segment.dtypes)
+    await issue_parts(worker.labelled("forward", segment.unit.name), [("forward", weights, parts)])
 
 
 async def compute_backward(
     worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing, float8: bool = False
 ) -> None:
-    """Simulate the compute time of ``segment``, a part of an FSDP unit's backward, with matmuls in dtype ``format``.
-
-    Except in the root unit, activation ``checkpointing`` adds recomputation and ``float8`` overrides ``format``.
-    """
-    backward = worker.labelled("backward", segment.unit.name)
+    """Like :func:`compute_forward`, for the backward pass and what activation ``checkpointing`` recomputes in it."""
     weights = segment.weights * getattr(torch, format).itemsize
     dtype = _select_matmul_dtype(segment, format, float8)
-    gradients = backward.compute_pass(
-        segment.backward_flops, "backward", 2 * weights, dtype, segment.backward_operators
-    )
+    whole = PassPart(dtype, segment.backward_flops, segment.backward_operators)
+    passes = [("backward", 2 * weights, split_by_dtype(whole, segment.dtypes, backward=True))]
     flops, operators = describe_recomputation(segment, checkpointing)
     if getattr(segment.unit.again, checkpointing) and not segment.unit.root and (flops or weights):
-        # Issue the recomputation and the backward pass together, so that overlap scheduling treats them as one pass.
-        await together(backward.compute_pass(flops, "forward", weights, dtype, operators), gradients)
-    else:
-        await gradients
+        passes.insert(0, ("forward", weights, split_by_dtype(PassPart(dtype, flops, operators), segment.dtypes)))
+    await issue_parts(worker.labelled("backward", segment.unit.name), passes)
+
+
+async def issue_parts(worker: Worker, passes: Sequence[tuple[str, float, Sequence[PassPart]]]) -> None:
+    """Simulate the time of ``passes``: each has a name, bytes of memory traffic, and its parts by dtype.
+
+    They are issued together, so that overlap scheduling treats them as one pass.
+    """
+    calls = [
+        worker.compute_pass(part.flops, what, part.share * memory_bytes, part.dtype, part.operators)
+        for what, memory_bytes, parts in passes
+        for part in parts
+    ]
+    await (together(*calls) if calls[1:] else calls[0])
 
 
 def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:

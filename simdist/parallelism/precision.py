@@ -7,7 +7,7 @@ dtype for the optimizer.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -21,16 +21,25 @@ class Precision:
         compute: The dtype of gathered parameters, inputs and gradients (FSDP2's ``param_dtype``).
         reduce: The dtype in which gradients are summed (FSDP2's ``reduce_dtype``).
         _float8: Whether matmuls are timed in float8, which changes no values.
+        loss_scale: The initial loss scale (see :mod:`simdist.parallelism.loss_scaling`), or None for no scaling.
+        growth_interval: The number of steps without an overflow after which that scale doubles.
     """
 
     compute: torch.dtype | None = None
     reduce: torch.dtype | None = None
     _float8: bool = False
+    loss_scale: float | None = None
+    growth_interval: int = 2000
 
     @property
     def float8(self) -> bool:
         """Whether the simulated time assumes float8 matmuls. The computed values are unaffected."""
         return self._float8
+
+    def widen_scaled_sums(self) -> Precision:
+        """Return a policy under which no gradient stays scaled: one that sums in float32 in place of float16."""
+        is_scaled = self.loss_scale is not None and self.reduce == torch.float16
+        return replace(self, reduce=torch.float32) if is_scaled else self
 
     def computing(self, x: Tensor) -> Tensor:
         """Cast a floating-point tensor to the compute dtype. Other tensors are returned unchanged."""

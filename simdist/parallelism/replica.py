@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -30,6 +29,7 @@ from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.local_step import GradientHook as GradientHook
 from simdist.parallelism.local_step import GradientRule, GradientTransform, apply_rules
+from simdist.parallelism.loss_scaling import STATE_KEY, init_loss_scale, is_skipped, make_scaler, update_loss_scale
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep
 from simdist.parallelism.replica_passes import ReplicaPasses
 from simdist.parallelism.weight_averaging import to_averages
@@ -99,7 +99,7 @@ class Replica(ReplicaPasses):
             params,
             {name: local[name].clone() for name in self.layout.frozen_names},
             self.init_optimizers(worker, params),
-            self.reduction.init(worker, local),
+            self.reduction.init(worker, local) | init_loss_scale(self.job),
             {name: worker.ops.alike(x) for name, x in self.job.task.buffers().items() if name not in mutable},
             to_averages(params) if self.job.keeps_average else [],
         )
@@ -132,6 +132,7 @@ class Replica(ReplicaPasses):
         data_shard: int | None = None,
         pipeline: PipelineStep | None = None,
         gradient: GradientRule | None = None,
+        peers: Worker | None = None,
     ) -> tuple[WorkerState, Report]:
         """Run one training step, without validation, and report the mean training loss before the update.
 
@@ -140,8 +141,10 @@ class Replica(ReplicaPasses):
             data_shard: Index of the dataset partition to train on, or None for the worker's own data.
             pipeline: Options for this step if the replica is a pipeline stage. Only the last stage reports a loss.
             gradient: An algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config.
+            peers: The worker with the replicas over which ``hook`` averages, which then skip an overflow together.
         """
-        state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
+        shared = {"peers": peers} if peers else {}  # an override may lack the argument
+        state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient, **shared)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
         return await self.apply_gradients(worker, state, gradients, step, hook, pipeline)
 
@@ -153,18 +156,27 @@ class Replica(ReplicaPasses):
         data_shard: int | None = None,
         pipeline: PipelineStep | None = None,
         gradient: GradientRule | None = None,
+        peers: Worker | None = None,
     ) -> tuple[WorkerState, StepGradients]:
         """Run forward, backward and gradient reduction; return the new state, and the gradient shards with the losses.
 
         ``data_shard`` selects another dataset partition. ``pipeline`` has a pipeline stage's options. ``gradient`` is
-        an algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config.
+        an algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config. For ``peers``,
+        see :meth:`train`. Under loss scaling, the state tells :meth:`apply_gradients` whether to skip the update.
         """
         self._initial = None  # frees a full copy of the parameters before the passes
         transforms = self.job.transforms
         before = state.buffers
-        run = partial(self._run_passes, worker, step=step, data_shard=data_shard)
-        if self._stage_passes is not None:
-            run = partial(self._run_stage, worker, step=step, data_shard=data_shard, pipeline=pipeline)
+        earlier = state.memories if self.job.precision.loss_scale else {}
+        scaler = make_scaler(self.job, state)
+
+        async def run(state: WorkerState) -> tuple[WorkerState, Values, list[Any]]:
+            if self._stage_passes is None:
+                state, grads, losses = await self._run_passes(worker, state, step, data_shard, scaler)
+            else:
+                state, grads, losses = await self._run_stage(worker, state, step, data_shard, pipeline, scaler)
+            return state, {name: scaler.finish(x) for name, x in grads.items()} if scaler else grads, losses
+
         state, reduced, losses = await run(state)
         memories = state.memories
 
@@ -185,6 +197,10 @@ class Replica(ReplicaPasses):
                 transform.allow_further_passes()
             params = self.layout.unstack(state.params)
             reduced = await apply_rules(rules, worker, self.layout, evaluate, params, reduced)
+        if scaler is not None:
+            updater = _select_updater(worker, pipeline)
+            scale = await update_loss_scale(self.job, updater, peers or worker, scaler, state, reduced)
+            memories = {**(earlier if scale.skips else memories), STATE_KEY: scale}
         needed = any(a.rule.needs_closure for a in self.layout.assignments)
         closure = StepClosure(self.job, self.layout, worker, state.params, losses, rerun) if needed else None
         return state._replace(memories=memories), StepGradients(reduced, losses, closure)
@@ -208,15 +224,14 @@ class Replica(ReplicaPasses):
         reduced = dict(gradients.shards)
         gradients.shards.clear()
         self._initial = None
-        # Pipeline stages that update at different times cannot compute a common gradient norm.
-        updater = worker if pipeline is None or pipeline.flushes else worker.without_stages()
+        updater = _select_updater(worker, pipeline)
         norm = None
         if job.clip_grad_norm is not None:
             own = job.clips_before_averaging
             reduced, norm = await clip_gradients(
                 reduced, self.layout, job.clip_grad_norm, updater, own=own, frozen=state.still
             )
-            await tensor_parallel.sum_squared_norm(job)
+            await tensor_parallel.sum_scalar(job, "grad_clip", "norms")
             if own:
                 reduced, new_memories = await self.reduction.average(reduced, memories, "grad_reduce", worker, step)
                 memories = {**memories, **new_memories}
@@ -232,15 +247,25 @@ class Replica(ReplicaPasses):
         if gradients.is_separable and hook is None:
             updater = self.layout.narrow_for_update(updater)
         closure = {"closure": gradients.closure} if gradients.closure else {}  # an override may lack the argument
-        params, rules = await self.update(updater, state, reduced, reached, step, **closure)
+        if is_skipped(state):
+            # All steps must issue the same operations, so the update runs, but not in place.
+            discarding = copy(self)
+            discarding.donation = None
+            await discarding.update(updater, state, reduced, reached, step, **closure)
+            params, rules, memories, norm = state.params, state.rules, state.memories, None
+        else:
+            params, rules = await self.update(updater, state, reduced, reached, step, **closure)
         state = await self.advance_average(worker, state._replace(params=params, rules=rules, memories=memories), step)
         if job.measures(step):
-            await self.reduction.audit(memories, worker.measuring(True))
+            compressors = {key: x for key, x in memories.items() if key != STATE_KEY}
+            await self.reduction.audit(compressors, worker.measuring(True))
         report: Report = {"train_loss": loss, "val_loss": None, "lr": job.lr(job.rule, step)}
         if job.stage is not None and not job.stage.is_last:
             report["train_loss"] = None
         if norm is not None:
             report["grad_norm"] = norm
+        if STATE_KEY in memories:
+            report["loss_scale"] = memories[STATE_KEY].scale
         return state, report
 
     @uniform
@@ -282,6 +307,11 @@ class Replica(ReplicaPasses):
             groups = zip(layout.assignments, before, results, strict=True)
             results = [restore_unused_params(a, reached, old, new) for a, old, new in groups]
         return [x for x, _ in results], [rule for _, rule in results]
+
+
+def _select_updater(worker: Worker, pipeline: PipelineStep | None) -> Worker:
+    """Return the worker with the pipeline stages that update at the same time, and so can share a norm or a flag."""
+    return worker if pipeline is None or pipeline.flushes else worker.without_stages()
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:

@@ -22,6 +22,7 @@ from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales
+from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import Objective
 from simdist.program.offers import can_choose_units, differentiate
 from simdist.program.repeats import repeat_each
@@ -44,7 +45,7 @@ class ReplicaPasses(ReplicaEvaluation):
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     async def _run_passes(
-        self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
+        self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, scaler: LossScaler | None = None
     ) -> tuple[WorkerState, Values, list[Any]]:
         """Run forward and backward; return the training state, reduced gradient shards and this rank's losses.
 
@@ -53,14 +54,20 @@ class ReplicaPasses(ReplicaEvaluation):
         """
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
-        passes = _StepPasses(self, worker, state, step, data_shard)
+        passes = _StepPasses(self, worker, state, step, data_shard, scaler)
         losses = await passes.run()
         if self.mutable_pieces:
             state = state._replace(params=self.layout.stack(passes.local))
         return state._replace(memories=passes.memories, buffers=passes.buffers), passes.reduced, losses
 
     async def _run_stage(
-        self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
+        self,
+        worker: Worker,
+        state: WorkerState,
+        step: int,
+        data_shard: int | None,
+        pipeline: PipelineStep | None,
+        scaler: LossScaler | None,
     ) -> tuple[WorkerState, Values, list[Any]]:
         """Run forward and backward for a pipeline stage, or with the custom ``passes`` given to the constructor.
 
@@ -72,7 +79,9 @@ class ReplicaPasses(ReplicaEvaluation):
             await transform.simulate(worker, self.layout)
         local = self.local(state, state.params)
         buffers = await self._broadcast_buffers(worker, state.buffers)
-        gradients = await self._stage_passes.run(worker, local, buffers, step, data_shard, pipeline or PipelineStep())
+        options = pipeline or PipelineStep()
+        options.scaler = scaler
+        gradients = await self._stage_passes.run(worker, local, buffers, step, data_shard, options)
         packed = self.packed(gradients, worker)
         gradients.release()
         reduced, memories = await self.backward(worker, local, packed, state.memories, step, computes=False)
@@ -204,7 +213,13 @@ class _StepPasses:
     """
 
     def __init__(
-        self, replica: ReplicaPasses, worker: Worker, state: WorkerState, step: int, data_shard: int | None
+        self,
+        replica: ReplicaPasses,
+        worker: Worker,
+        state: WorkerState,
+        step: int,
+        data_shard: int | None,
+        scaler: LossScaler | None,
     ) -> None:
         self.local = replica.local(state, state.params)
         self.reduced: Values = {}
@@ -214,6 +229,7 @@ class _StepPasses:
         self._worker = worker
         self._step = step
         self._data_shard = data_shard
+        self._scaler = scaler
         self._resident: dict[str, Any] = {}
         # A subclass may treat each micro-batch differently.
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
@@ -271,7 +287,7 @@ class _StepPasses:
         def run(params: Values) -> Gradients:
             return worker.ops.gradients(stream.adapt(self._make_objective(micros)), params, self.buffers)
 
-        stream = UnitStream(replica.job, layout, worker, self.local, run, is_training=True)
+        stream = UnitStream(replica.job, layout, worker, self.local, run, is_training=True, scaler=self._scaler)
         with stream:
             for segment in layout.passes.forward:
                 for unit in segment.gathers:
@@ -311,7 +327,9 @@ class _StepPasses:
         return await reducer.backward(worker, self.local, packed, self.memories, self._step, **scaled)
 
     def _make_objective(self, micros: Sequence[int]) -> Objective:
-        objective = self._replica.job.objective(self._step, micros, self._data_shard, counts_unlabeled=True)
+        objective = self._replica.job.objective(
+            self._step, micros, self._data_shard, counts_unlabeled=True, scaler=self._scaler
+        )
         return self._weights.apply(objective)
 
     async def _differentiate(self, micros: Sequence[int], full: Values) -> None:

@@ -23,6 +23,7 @@ from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pass_threads import PassThread, ThreadSettings
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import Worker
+from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import MicroBatch, MicroBatchResult, Objective
 from simdist.program.offers import choose_unit
 from simdist.program.program import Donation, Program, ProgramWrapper
@@ -41,6 +42,7 @@ class UnitStream:
         local: This rank's parameter shards, by name.
         run: The call, which takes the ``params`` for the task.
         is_training: Whether the all-gathers use the encoding ``wire.params``.
+        scaler: The scaler of the call's loss, if any.
     """
 
     def __init__(
@@ -51,12 +53,14 @@ class UnitStream:
         local: Values,
         run: Callable[[Values], Any],
         is_training: bool = False,
+        scaler: LossScaler | None = None,
     ) -> None:
         self._result: Any = None
         self._job = job
         self._layout = layout
         self._worker = worker
         self._local = local
+        self._scaler = scaler
         self._indices = {piece.name: index for index, unit in enumerate(layout.units) for piece in unit.pieces}
         self._encoded = {unit for segment in layout.passes.forward for unit in segment.gathers if is_training}
         self._gathered: Values = {}
@@ -115,6 +119,7 @@ class UnitStream:
         for piece in pieces:
             grad = self._gradients.pop(piece.name, None)
             grad = self._like.new_zeros(piece.full_shape) if grad is None else grad
+            grad = grad if self._scaler is None else self._scaler.unscale(grad)
             gradients[piece.name] = grad.to(self._job.precision.reduce or grad.dtype)
         return gradients
 

@@ -9,8 +9,8 @@ For L blocks and a micro-batch of S tokens whose residual stream has A bytes, ea
 - ``tensor_forward``: (4 L + 2) A per micro-batch, and 24 S for an fp32 loss.
 - ``tensor_backward``: ((4 + c) L + 2) A per micro-batch. c is 0 without activation checkpointing, 3 for ``full`` with
   sequence parallelism, and otherwise 2.
-- ``grad_reduce``: twice the gradients of the norms and routers that see only part of the activations. This
-  follows torch 2.13; FSDP2 of torch 2.16 sums them in float32 where this uses the compute dtype.
+- ``grad_reduce``: twice the gradients of the norms and routers that see only part of the activations. As in
+  FSDP2 since torch 2.15, they are summed in the dtype of the other gradient reductions.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
         return
     numel = sum(prod(piece.shape) for piece in unit.pieces if piece.name in job.task.tensor_split.partial_gradients)
     if numel:
-        await _issue(job, "grad_reduce", unit.name, [TensorCollective("all_reduce", "norms", numel)])
+        await _issue(job, "grad_reduce", unit.name, [TensorCollective("all_reduce", "norms", numel, job.reduces_in)])
 
 
-async def sum_squared_norm(job: Job) -> None:
-    """Record the bytes and time of summing the squared gradient norm over the tensor-parallel workers."""
+async def sum_scalar(job: Job, purpose: str, name: str) -> None:
+    """Record the bytes and time of summing a float32, such as a squared norm, over the tensor-parallel workers."""
     if job.task.tensor_split is not None:
-        await _issue(job, "grad_clip", "norms", [TensorCollective("all_reduce", "total", 1, torch.float32)])
+        await _issue(job, purpose, name, [TensorCollective("all_reduce", "total", 1, torch.float32)])
 
 
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:

@@ -18,7 +18,7 @@ class WorkerState(NamedTuple):
         params: Local shards of the updated parameters, with equally shaped ones stacked for the optimizers.
         still: Local shards of the frozen and unused parameters, by name.
         rules: Optimizer state for each stack.
-        memories: Gradient compression state, such as error-feedback residuals.
+        memories: Gradient compression state, such as error-feedback residuals, and any loss scale.
         buffers: Mutable model buffers, by name.
         averages: Moving or equally weighted averages of ``params`` for evaluation, or empty if they are disabled.
     """

@@ -26,7 +26,6 @@ DEFAULT_SCENARIO: dict[str, Any] = {
     "wire": {"params": "bf16", "grads": "fp32", "factors": "bf16", "statistics": "fp32"},
     "network": FAST_CLUSTER,
     "compute": {"device": "h100"},
-    "precision": {"output_dtype": "float32"},
 }
 #: Upper limit of a Hugging Face model's default context, in tokens. Configurations give the context after long-context
 #: fine-tuning, such as 131,072 for Llama 3.1, which was pretrained with 8,192.

@@ -91,7 +91,6 @@ def _add_mixed_precision(scenario: Scenario, given: set[str]) -> Scenario:
         and scenario.precision.param_dtype is None
         and "precision.param_dtype" not in given
     ):
-        changes["precision.output_dtype"] = scenario.precision.output_dtype or "float32"
         if scenario.wire.params is None and "wire.params" not in given and not schedule.sends_models:
             changes["wire.params"] = "bf16"
         elif "precision" in schedule.trains:

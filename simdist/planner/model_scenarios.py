@@ -86,10 +86,7 @@ def _select_mixed_precision(scenario: Scenario, given: Collection[str]) -> Scena
         scenario = override(scenario, {"wire.params": "fp16"})
     if scenario.computes_in == dtype or "precision" not in scenario.schedule.trains:
         return scenario
-    changes = {"precision.param_dtype": dtype}
-    if scenario.wire.grads is None and scenario.precision.reduce_dtype is None:  # gradients would follow the passes
-        changes["precision.reduce_dtype"] = scenario.dtype
-    return override(scenario, changes)
+    return override(scenario, {"precision.param_dtype": dtype})
 
 
 def vary_scenario(base: Scenario, changes: Mapping[str, Any]) -> Scenario:

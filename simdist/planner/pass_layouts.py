@@ -9,7 +9,8 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
-from simdist.compute_types import Checkpointing
+from simdist.compute_types import Checkpointing, MatmulDtype
+from simdist.parallelism.dtype_split import PassPart, split_by_dtype
 from simdist.parallelism.pass_order import describe_recomputation
 from simdist.planner.memory import CHECKPOINTING_MODES
 from simdist.program.transfer_labels import BLOCKED_PASSES
@@ -111,15 +112,18 @@ def _list_micro_batches(total: int) -> Iterator[int]:
 def bound_step_seconds(scenario: Scenario, job: Job, checkpointing: Checkpointing) -> float:
     """Return a lower bound of the step time: that of the passes alone on the fastest worker, without a dry run."""
     passes = job.layout().passes
-    work = Counter((segment.forward_flops, segment.forward_operators) for segment in passes.forward)
+    dtype: MatmulDtype = "float8" if job.precision.float8 else job.computes_in
+    work = Counter[PassPart]()
+    for segment in passes.forward:
+        work.update(split_by_dtype(PassPart(dtype, segment.forward_flops, segment.forward_operators), segment.dtypes))
     for segment in passes.backward:
-        work[segment.backward_flops, segment.backward_operators] += 1
-        work[describe_recomputation(segment, checkpointing)] += 1
+        whole = PassPart(dtype, segment.backward_flops, segment.backward_operators)
+        work.update(split_by_dtype(whole, segment.dtypes, backward=True))
+        work.update(split_by_dtype(PassPart(dtype, *describe_recomputation(segment, checkpointing)), segment.dtypes))
     compute = build_compute(scenario)
-    dtype = "float8" if job.precision.float8 else job.computes_in
     seconds = math.fsum(
-        count * compute.roofline(ComputeOp(flops, purpose="forward", format=dtype, operators=operators))
-        for (flops, operators), count in work.items()
+        count * compute.roofline(ComputeOp(part.flops, purpose="forward", format=part.dtype, operators=part.operators))
+        for part, count in work.items()
     )
     return seconds * min(compute.slowness) * scenario.accumulate / scenario.mesh.stages
 

@@ -37,13 +37,13 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
             "sizes: llama3-8b with --set for workload.width, depth, heads, kv_heads, head_dim, hidden, vocabulary and "
             "tied. `simdist launch` runs any script that uses DTensor"
         )
-    loss_dtype = scenario.precision.output_dtype
+    loss_dtype = scenario.precision.output_dtype or ("float64" if scenario.computes_in == "float64" else "float32")
     return TensorParallelDecoder(
         workload,
         mesh.tensor,
         mesh.sequence_parallel,
         scenario.torch_dtype,
-        None if loss_dtype is None else torch_dtype(loss_dtype),
+        None if loss_dtype == "unchanged" else torch_dtype(loss_dtype),
         find_attention_window(scenario.workload) if isinstance(scenario.workload, Transformers) else None,
         mesh.experts,
     )

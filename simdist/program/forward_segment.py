@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from simdist.compute_types import PassOperators
+from simdist.compute_types import DtypeFlops, PassOperators
 
 
 class ForwardSegment(NamedTuple):
@@ -20,6 +20,7 @@ class ForwardSegment(NamedTuple):
         ends: Whether this is the last segment of the call.
         differentiated: Whether the call has a backward pass. False if it runs with gradients disabled.
         forward_operators, backward_operators: The operators of the two passes by kind, or None if unknown.
+        dtypes: The proportions of the dtypes in which its matmuls run; empty if the model uses only its parameters'.
     """
 
     unit: str
@@ -30,6 +31,7 @@ class ForwardSegment(NamedTuple):
     differentiated: bool = True
     forward_operators: PassOperators | None = None
     backward_operators: PassOperators | None = None
+    dtypes: tuple[DtypeFlops, ...] = ()
 
 
 #: Factors on the (forward, backward) FLOPs of FSDP units for one batch, by unit name. Units that are absent have 1.

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from simdist.program.loss_scaler import LossScaler
+
 Params: TypeAlias = "dict[str, Tensor]"
 
 
@@ -67,6 +69,13 @@ class MicroBatchResult(NamedTuple):
     gradients: Params
     buffers: Params
 
+    def unscale(self, scaler: LossScaler | None) -> MicroBatchResult:
+        """Return the result without the scale that ``scaler``, if any, has applied to the loss."""
+        if scaler is None:
+            return self
+        gradients = {name: scaler.unscale(x) for name, x in self.gradients.items()}
+        return MicroBatchResult(self.loss / scaler.scale, gradients, self.buffers)
+
 
 #: Like :data:`ForwardFn`, but also runs backward. The last argument scales the loss to its share of the step's mean.
 ForwardBackwardFn: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[Tensor], Tensor]], MicroBatchResult]
@@ -96,6 +105,7 @@ class Objective:
         differentiate: A custom forward and backward pass, as used for user modules. None uses autograd on ``run``.
         stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, batched over workers, or None.
         counts_unlabeled: Whether the loss vector ends with the number of micro-batches that contain no target labels.
+        scaler: Scales each backward pass and unscales its gradients, or is None without loss scaling.
     """
 
     run: ForwardFn
@@ -112,6 +122,7 @@ class Objective:
     differentiate: ForwardBackwardFn | None = None
     stacked_loss: StackedLossFn | None = None
     counts_unlabeled: bool = False
+    scaler: LossScaler | None = None
 
     def requires_grad(self, name: str) -> bool:
         """Return whether the parameter ``name`` requires a gradient."""

@@ -24,7 +24,7 @@ from simdist.machine.allocator import lower_allocator_thresholds
 from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.machine.limits import MemoryNeed
 from simdist.machine.terminal import print_notice
-from simdist.parallelism import Compressions, Precision
+from simdist.parallelism import Compressions
 from simdist.parallelism.local_step import SharpnessAware
 from simdist.parallelism.pipeline.program import StagedProgram
 from simdist.parallelism.pipeline.split import split_model
@@ -36,6 +36,7 @@ from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.ray.notices import post_notice
 from simdist.runs.data_partition import assign_data
 from simdist.runs.input_consistency import DriverInputs, build_for_actors
+from simdist.runs.precision import build_precision, set_task_precision, unscale_shared_gradients
 from simdist.runs.process_memory import count_parameter_bytes, estimate_least_memory
 from simdist.runs.streaming_choice import Capacities, describe_choice, enable_streaming, explain_whole_model
 from simdist.runs.timing_builders import build_compute, build_step_simulator, review_backend
@@ -47,7 +48,7 @@ from simdist.scenario.row_shares import assume_row_shares
 from simdist.scenario.scenario import select_timed_rule
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_process_memory, check_size, estimate_memory
-from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
+from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods, skips_independently
 from simdist.scenario.streaming import MIN_STREAMED_BYTES, find_streaming_obstacle
 from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules import Job
@@ -139,12 +140,12 @@ def _load_on_device(scenario: Scenario, device: torch.device, offloads: bool, st
         initialize_device(device)
         task = build_workload(scenario, device, offloads, store_name)
     assign_data(scenario, task)
-    _set_output_dtype(scenario, task)
+    set_task_precision(scenario, task)
     return task
 
 
 def configure_task(scenario: Scenario, task: Task, *, network_built: bool = False) -> Task:
-    """Apply the scenario's output dtype to ``task`` (the loaded model and data), validate it and return it.
+    """Apply the scenario's precision to ``task`` (the loaded model and data), validate it and return it.
 
     Args:
         network_built: whether the caller has already built the network, which validates it.
@@ -152,14 +153,9 @@ def configure_task(scenario: Scenario, task: Task, *, network_built: bool = Fals
     Raises:
         InputError: if the task's parameters or examples are incompatible with the scenario.
     """
-    _set_output_dtype(scenario, task)
+    set_task_precision(scenario, task)
     check_fits(scenario, task.units, network_built=network_built)
     return task
-
-
-def _set_output_dtype(scenario: Scenario, task: Task) -> None:
-    if scenario.precision.output_dtype is not None:
-        task.output_dtype = torch_dtype(scenario.precision.output_dtype)
 
 
 @trap_exit(InputError)
@@ -203,8 +199,9 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         clips_replicas=scenario.clip_grad_scope == "replica",
         activation_checkpointing=scenario.activation_checkpointing,
         ema=scenario.evaluation.ema,
-        precision=build_precision(scenario),
+        precision=build_precision(scenario, task),
         computes_in=scenario.computes_in,
+        reduces_in=torch_dtype(scenario.reduces_in),
         weight_decay_groups=scenario.weight_decay_groups,
         swa=scenario.evaluation.swa,
         micro_batch=batch if isinstance(batch, int) else task.samples_per_step,
@@ -226,6 +223,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
 
         job = add_privacy(scenario, job, planned)
         privacy_notes += review_privacy(scenario, job, planned)
+    job = unscale_shared_gradients(job)
     notes = [*review_settings(scenario, job, planned), *review_backend(scenario)]
     if planned:
         job, assumptions = assume_row_shares(scenario, job)
@@ -234,13 +232,6 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     notes += describe_padding(job)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
     return replace(job, notes=tuple(notes))
-
-
-def build_precision(scenario: Scenario) -> Precision:
-    """Return the mixed-precision dtypes for computation and gradient reduction."""
-    names = (scenario.precision.param_dtype, scenario.precision.reduce_dtype)
-    compute, reduce = (None if name is None else torch_dtype(name) for name in names)
-    return Precision(compute, reduce, scenario.precision.matmul == "fp8")
 
 
 def build_wiring(scenario: Scenario) -> WireCodecs:
@@ -259,9 +250,11 @@ def resolve_num_threads(scenario: Scenario) -> int:
     return DEFAULT_THREADS if scenario.engine.name == "stacked" else 1
 
 
-def should_stack(scenario: Scenario, checkpoint: Checkpoint | None = None) -> bool:
+def should_stack(scenario: Scenario, scales_loss: bool, checkpoint: Checkpoint | None = None) -> bool:
     """Return whether lockstep workers run on stacked tensors, which custom methods must declare that they accept."""
     if not (scenario.engine.stacked and scenario.lockstep) or has_unequal_payloads(scenario):
+        return False
+    if skips_independently(scenario, scales_loss):
         return False
     if checkpoint is not None and find_custom_methods(scenario):
         # Keep the checkpoint's mode, because a class may have changed its `supports_stacking` since.
@@ -296,10 +289,11 @@ def build_engine(
         checkpoint: the checkpoint to resume from, which can determine whether and in which groups workers are stacked.
     """
     engine = scenario.engine
+    stacked = should_stack(scenario, job.precision.loss_scale is not None, checkpoint)
     if engine.name == "ray":
         inputs = DriverInputs.from_task(scenario, job.task)
         plan = functools.partial(plan_actor_memory, scenario, job)
-        return build_ray_engine(scenario, inputs, job.pads_stacks, plan, ray_address, squeeze, checkpoint)
+        return build_ray_engine(scenario, inputs, job.pads_stacks, stacked, plan, ray_address, squeeze, checkpoint)
     mesh = scenario.mesh.shape
     wiring = build_wiring(scenario)
     hold = _build_pacer(scenario) if is_paced(scenario) else None
@@ -307,7 +301,7 @@ def build_engine(
     if need := estimate_least_memory(scenario, job, scenario.workers):
         check_process_memory(scenario, count_parameter_bytes(scenario, job) // scenario.torch_dtype.itemsize, need)
     program = build_program(scenario, job)
-    if should_stack(scenario, checkpoint):
+    if stacked:
         if engine.threads is None:
             warn_if_cpu_busy(DEFAULT_THREADS)
         local = LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)
@@ -321,6 +315,7 @@ def build_ray_engine(
     scenario: Scenario,
     inputs: DriverInputs,
     pads_stacks: bool,
+    stacked: bool,
     plan_memory: Callable[[list[range], Capacities], tuple[ActorSetup, str | None]],
     ray_address: str | None,
     squeeze: bool,
@@ -329,12 +324,12 @@ def build_ray_engine(
     """Like :func:`build_engine`, for Ray actors, which build the job from ``inputs``. This process need not have it.
 
     Args:
+        stacked: :func:`should_stack` of the job.
         plan_memory: :func:`plan_actor_memory` of the job.
     """
     from simdist.ray.engine import RayEngine, StackingMode
 
     engine = scenario.engine
-    stacked = should_stack(scenario, checkpoint)
     cohorts = list_saved_cohorts(scenario, checkpoint) if stacked else None
     blocks = cohorts or assign_actor_blocks(scenario, ray_address)
 

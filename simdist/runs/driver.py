@@ -78,8 +78,9 @@ def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, 
         # Starting the workers can take minutes, and changes nothing in the run folder.
         with session.rebuild_history(), allow_signals():
             checkpoint = saver.load_latest()
-            if scenario.engine.stacked and scenario.lockstep and not should_stack(scenario, checkpoint):
-                session.log(explain_unstacked(scenario))
+            scales_loss = session.host.outline.scales_loss
+            if scenario.engine.stacked and scenario.lockstep and not should_stack(scenario, scales_loss, checkpoint):
+                session.log(explain_unstacked(scenario, scales_loss))
             record: RunRecord
             if scenario.lockstep:
                 record = LockstepRecord(session, resources, checkpoint)

@@ -38,6 +38,7 @@ class JobOutline:
         notes: the messages to show before the first step.
         data_hash, shares_module: those of the task.
         pads_stacks: whether the workers' stacks of matrices are padded.
+        scales_loss: whether the job has loss scaling.
         parameter_bytes: the size of one replica's parameters.
         start: the initial model.
         model, partition: entries of ``environment.json``.
@@ -50,6 +51,7 @@ class JobOutline:
     data_hash: str
     shares_module: bool
     pads_stacks: bool
+    scales_loss: bool
     parameter_bytes: int
     start: StartState
     model: Mapping[str, Any]
@@ -109,6 +111,7 @@ class LocalJobHost(JobHost):
             data_hash=job.task.data_hash,
             shares_module=job.task.shares_module,
             pads_stacks=job.pads_stacks,
+            scales_loss=job.precision.loss_scale is not None,
             parameter_bytes=count_parameter_bytes(scenario, job),
             start=describe_start(scenario, job.task, place),
             model=describe_model(scenario),

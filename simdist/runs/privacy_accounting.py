@@ -51,6 +51,8 @@ def find_obstacle(scenario: Scenario, job: Job, mesh_changed: bool = False) -> s
         )
     if inner.gradient_rule is not None:
         return "each batch is differentiated twice, as in SAM, and the accountant assumes once"
+    if job.precision.loss_scale is not None:
+        return "loss scaling skips a step if one example's gradient overflows; set precision.param_dtype: bfloat16"
     if not declares(schedule, "samples_once"):
         return f"schedule {schedule.name!r} may differentiate a batch more than once (it does not declare samples_once)"
     if not declares(settings.noise, "holds_against"):

@@ -18,7 +18,7 @@ from simdist.program.mapped_tensors import is_mapped, keep_releasing_pages, map_
 from simdist.ray.engine import ActorEngine, ActorSetup, add_parameters
 from simdist.ray.remote_object import RemoteObject, load_object, store_object
 from simdist.ray.runtime_env import format_node_name
-from simdist.runs.builders import build_ray_engine, build_ray_event_engine, plan_actor_memory
+from simdist.runs.builders import build_ray_engine, build_ray_event_engine, plan_actor_memory, should_stack
 from simdist.runs.final_model import FinalModel, LocalFinalModel, ModelOutline
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.job_host import JobHost, JobOutline, LocalJobHost
@@ -146,7 +146,10 @@ class RemoteJobHost(JobHost):
             return self.call(plan_actor_memory, blocks, capacities)
 
         pads_stacks = self.outline.pads_stacks
-        return build_ray_engine(self.scenario, self._inputs, pads_stacks, plan, ray_address, squeeze, checkpoint)
+        stacked = should_stack(self.scenario, self.outline.scales_loss, checkpoint)
+        return build_ray_engine(
+            self.scenario, self._inputs, pads_stacks, stacked, plan, ray_address, squeeze, checkpoint
+        )
 
     def build_event_engine(self, ray_address: str | None, squeeze: bool) -> EventEngine:
         return build_ray_event_engine(self.scenario, self._inputs, self.outline.pads_stacks, ray_address, squeeze)

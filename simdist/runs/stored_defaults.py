@@ -15,7 +15,7 @@ from simdist.scenario.timing_config import get_server_rate
 from simdist.storage.config_diff import flatten_config
 from simdist.storage.migration.changed_defaults import (
     BUDGETS_SINCE,
-    COLLECTIVES_KEY,
+    PARTLY_DEFAULT_KEYS,
     find_former_defaults,
     get_former_format,
 )
@@ -60,7 +60,7 @@ class StoredDefaults:
         former = find_former_defaults(
             self._runs[name], settings, get_server_rate(scenario.compute), self._formats[name]
         )
-        overrides = {key: value for key, value in former.items() if key not in explicit - {COLLECTIVES_KEY}}
+        overrides = {key: value for key, value in former.items() if key not in explicit - PARTLY_DEFAULT_KEYS}
         self._kept |= overrides
         return overrides
 

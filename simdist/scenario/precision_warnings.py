@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import torch
 
@@ -13,7 +12,6 @@ from simdist.errors import InputError, SimdistError
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.scenario.scenario import Scenario
 from simdist.schedules import Job
-from simdist.workloads.workload import Task
 
 
 def review_compute_dtype(scenario: Scenario) -> list[str]:
@@ -31,18 +29,6 @@ def review_compute_dtype(scenario: Scenario) -> list[str]:
     slow = f"the passes compute in {dtype}, slower than bfloat16 on {scenario.compute.device}"
     advice = " (set precision.param_dtype for mixed precision)" if "precision" in scenario.schedule.trains else ""
     return [f"wire.params: {wire} only sets how parameters are sent; {slow}{advice}"]
-
-
-def review_reduce_dtype(scenario: Scenario, planned: bool) -> Iterator[str]:
-    """Report an unset ``reduce_dtype`` whose meaning in FSDP2 depends on the version of torch."""
-    if planned and scenario.wire.grads is not None:  # A plan sums nothing, and takes its bytes from this codec.
-        return
-    precision = scenario.precision
-    if precision.reduce_dtype is None and precision.param_dtype not in (None, scenario.dtype):
-        yield (
-            f"precision.reduce_dtype is unset, so gradients are summed in {precision.param_dtype}, as by FSDP2 up to "
-            f"torch 2.14. Since 2.15, FSDP2 sums and sends them in {scenario.dtype}; set it to match your job"
-        )
 
 
 def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
@@ -68,59 +54,30 @@ def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
         yield f"compute.attention_kernel: {compute.device} has a rate only for tuned kernels, which is used instead"
 
 
-@contextmanager
-def _provide_initial(task: Task, dtype: torch.dtype) -> Iterator[dict[str, torch.Tensor]]:
-    """Yield the initial parameters in ``dtype``, which are loaded one FSDP unit at a time if the task allows it."""
-    if task.streaming_obstacle:
-        yield {name: x.to(dtype) for name, x in task.initial().items()}
-        return
-    owners = {spec.name: (spec, unit) for unit in task.units for spec in unit.params}
-
-    def fetch(name: str) -> torch.Tensor:
-        spec, unit = owners[name]
-        pager.retain({other.name for other in unit.params})
-        return task.read_initial(spec).to(dtype)
-
-    device = task.read_initial(task.units[-1].params[-1]).device
-    with task.page_params(fetch, lambda name, grad: None, dtype, device) as (pager, params):
-        yield params
-
-
 def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
-    """Warn if the loss is computed in a 16-bit dtype, whose rounding makes loss curves look like staircases.
-
-    Also warn if the workload does not apply ``precision.output_dtype``.
+    """Warn if the user's code computes the loss in 16 bits, or in another dtype than ``precision.output_dtype``.
 
     Raises:
         InputError: if the model's forward pass fails in mixed precision.
     """
     task, compute_dtype = job.task, job.precision.compute or scenario.torch_dtype
-    casts_output = task.output_dtype not in (None, compute_dtype)
-    if compute_dtype.itemsize >= torch.float32.itemsize and not casts_output:
+    if compute_dtype.itemsize > 2 and (task.widens_loss or task.output_dtype in (None, compute_dtype)):
         return []
     micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
-    with torch.no_grad(), task.around(micro.draw), _provide_initial(task, compute_dtype) as params:
+    with torch.no_grad(), task.around(micro.draw), task.provide_initial(compute_dtype) as params:
         try:
             loss = task.forward(params, task.buffers(), micro)[0]
         except RuntimeError as error:
-            if job.precision.compute is None or isinstance(error, SimdistError):
+            if isinstance(error, SimdistError):
                 raise
+            key = "dtype" if job.precision.compute is None else "precision.param_dtype"
+            cast = "; the loss gets the output in float32 unless precision.output_dtype is unchanged" * task.widens_loss
             raise InputError(
-                f"precision.param_dtype: got {scenario.precision.param_dtype!r}, in which the forward pass fails "
+                f"{key}: got {scenario.precision.param_dtype or scenario.dtype!r}, in which the forward pass fails "
                 f"({error}); expected a model that casts its buffers where they meet activations, because FSDP2's "
-                "mixed precision casts only parameters and inputs"
+                f"mixed precision casts only parameters and the inputs of units{cast}"
             ) from error
-    if casts_output and loss.dtype == compute_dtype:
-        name = str(loss.dtype).removeprefix("torch.")
-        return [
-            f"precision.output_dtype: the workload computes its loss in {name}, not {scenario.precision.output_dtype}"
-        ]
-    if loss.dtype.itemsize >= torch.float32.itemsize or task.output_dtype is not None:
+    if loss.dtype != compute_dtype or task.output_dtype in (None, compute_dtype):
         return []
-    advice = "set precision.output_dtype: float32"
-    if getattr(scenario.workload, "loss", "") is None:
-        advice = "the module should compute it in single precision: cross_entropy(logits.float(), targets)"
-    dtype_name, step = str(loss.dtype).removeprefix("torch."), torch.finfo(loss.dtype).eps
-    return [
-        f"the loss is computed in {dtype_name}, which rounds it in increments of up to {100 * step:.1g} %; {advice}"
-    ]
+    computed, wanted = (str(dtype).removeprefix("torch.") for dtype in (loss.dtype, task.output_dtype))
+    return [f"precision.output_dtype: the workload computes its loss in {computed}, not {wanted}; cast its inputs"]

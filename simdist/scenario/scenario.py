@@ -197,16 +197,17 @@ class Scenario(Settings):
 
         The encoding, such as a cast or a quantizer, is set in the ``wire`` section and defaults to the tensor's dtype.
         """
-        params = self.precision.param_dtype or self.dtype
         dtypes = {
-            "params": params,
-            "grads": self.precision.reduce_dtype or params,
+            "params": self.precision.param_dtype or self.dtype,
+            "grads": self.reduces_in,
             "factors": self.dtype,
             # A low-precision Gram matrix loses the small singular values.
             "statistics": self.dtype if self.dtype == "float64" else "float32",
         }
         if self.mesh.stages > 1 or self.schedule.sends_activations:
             dtypes |= dict.fromkeys(("activations", "activation_grads"), self.computes_in)
+            if self.precision.param_dtype == "float16" and self.precision.loss_scale is not None:
+                dtypes["activation_grads"] = "bfloat16"  # they are sent unscaled
         configured = self.wire.model_dump(exclude_none=True)
         return self.schedule.adapt_codecs({kind: native(format_) for kind, format_ in dtypes.items()} | configured)
 
@@ -238,6 +239,11 @@ class Scenario(Settings):
         if isinstance(wire, Cast) and wire.dtype.itemsize < self.torch_dtype.itemsize:
             return to_matmul_dtype(wire.dtype) or self.dtype
         return self.dtype
+
+    @property
+    def reduces_in(self) -> str:
+        """The dtype in which gradients are summed over micro-batches and workers."""
+        return self.precision.reduce_dtype or self.dtype
 
     @property
     def torch_dtype(self) -> torch.dtype:

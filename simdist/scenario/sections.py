@@ -29,8 +29,7 @@ class WireSettings(Settings):
     """The encoding (codec) of each kind of tensor that workers send; see ``simdist list codecs``.
 
     Null sends a tensor in its own dtype. Parameters then use ``precision.param_dtype``, gradients use
-    ``precision.reduce_dtype`` or else ``param_dtype``, and both fall back to the run's ``dtype``. Statistics use at
-    least float32.
+    ``precision.reduce_dtype``, and both fall back to the run's ``dtype``. Statistics use at least float32.
 
     Attributes:
         params: codec for all-gathered parameters, and for the models that a schedule sends, as in gossip.
@@ -44,7 +43,8 @@ class WireSettings(Settings):
             ``grads``, which also applies to the gradients within a replica.
         activations: codec for the activations that a pipeline stage sends to the next one. Null uses the dtype of the
             forward pass.
-        activation_grads: codec for the gradients of those activations. Null uses the same dtype.
+        activation_grads: codec for the gradients of those activations. Null uses the same dtype, or bfloat16 in place
+            of float16 under loss scaling.
     """
 
     params: Codec | None = None
@@ -60,22 +60,32 @@ class WireSettings(Settings):
 class PrecisionSettings(Settings):
     """Mixed precision, as in FSDP2's ``MixedPrecisionPolicy``.
 
-    Sharded parameters and optimizer state stay in the run's ``dtype``. There is no loss scaling, so gradients below
-    6e-8 underflow in float16.
+    Sharded parameters and optimizer state stay in the run's ``dtype``. ``param_dtype: bfloat16`` alone trains as
+    torchtitan does, with the gradient reduction and the loss in float32.
 
     Attributes:
         param_dtype: dtype of all-gathered parameters, forward inputs and gradients. Null uses the run's ``dtype``.
-        reduce_dtype: dtype in which gradients are summed over micro-batches and workers. Null uses ``param_dtype``,
-            as FSDP2 does up to torch 2.14. Later versions use the dtype of the stored parameters, so set both.
-        output_dtype: dtype to which the model output is cast before the loss. Null leaves the output unchanged.
+        reduce_dtype: dtype in which gradients are summed over micro-batches and workers. Null uses the run's ``dtype``,
+            as FSDP2 does since torch 2.15.
+        output_dtype: dtype to which the model output is cast before the loss, or ``unchanged``. Null computes the loss
+            in at least float32, also if a module calls a loss function of PyTorch itself.
         matmul: ``fp8`` times the matmuls of all units but the root at the device's float8 rate. Values, bytes and
             memory remain those of ``param_dtype``.
+        cast_forward_inputs: whether the floating-point inputs of every FSDP unit are cast to ``param_dtype``. Those of
+            the model itself always are.
+        loss_scale: initial scale of dynamic loss scaling, as in ``torch.amp.GradScaler``, or null for none. A step
+            whose gradients overflow is skipped, and halves the scale. ``auto`` is 65536 if gradients are computed or
+            summed in float16, also under a module's ``torch.autocast``, and otherwise null.
+        growth_interval: number of consecutive steps without an overflow after which the loss scale doubles.
     """
 
     param_dtype: DtypeName | None = None
     reduce_dtype: DtypeName | None = None
-    output_dtype: DtypeName | None = None
+    output_dtype: Literal[DtypeName, "unchanged"] | None = None
     matmul: Literal["fp8"] | None = None
+    cast_forward_inputs: bool = True
+    loss_scale: Literal["auto"] | PositiveFloat | None = "auto"
+    growth_interval: PositiveInt = 2000
 
 
 AttackSetting: TypeAlias = Annotated[

@@ -20,7 +20,6 @@ from simdist.scenario.precision_warnings import (
     review_compute_dtype,
     review_gpu_settings,
     review_loss_dtype,
-    review_reduce_dtype,
 )
 from simdist.scenario.scenario import Scenario
 from simdist.scenario.sections import PrecisionSettings
@@ -56,7 +55,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *(read_trace_file(trace).notes if (trace := scenario.network.trace) else ()),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
-        *([] if planned else suggest_stacking(scenario, task)),
+        *([] if planned or job.precision.loss_scale else suggest_stacking(scenario, task)),
         *_note_decay(scenario, inner),
         *_note_checkpointing(scenario, task),
         *_note_cycles(scenario, planned and scenario.losses is None),
@@ -69,7 +68,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *_note_auxiliary(scenario.optimizer.unwrap(), updated),
         *review_compression(scenario, job),
         *_note_stages(scenario, job, planned),
-        *_note_prerequisites(scenario),
+        *_note_prerequisites(scenario, job),
         *_note_mesh(scenario, inner),
         *_note_late_messages(scenario, inner),
         *find_method_deviations(scenario, job),
@@ -78,7 +77,6 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *find_missing_units(scenario.network),
         *_note_bandwidth(scenario),
         *review_compute_dtype(scenario),
-        *review_reduce_dtype(scenario, planned),
         *review_gpu_settings(scenario),
     ]
 
@@ -123,7 +121,7 @@ def _note_stages(scenario: Scenario, job: Job, planned: bool) -> Iterator[str]:
         yield f"compression.replicas: each of the {stages} stages compares only its own gradients"
 
 
-def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
+def _note_prerequisites(scenario: Scenario, job: Job) -> Iterator[str]:
     """Warn about settings that differ from their defaults, but modify something that another setting turns off."""
     mesh, rates, compute = scenario.mesh, scenario.lr_schedule, scenario.compute
     # param_dtype also overrides the compute dtype that a narrower wire.params implies.
@@ -132,6 +130,8 @@ def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
     conditions = {
         "accumulate_sync": (scenario.accumulate == 1, "accumulate is 1"),
         "precision.param_dtype": (same_dtype, "it is already the run's dtype"),
+        "precision.cast_forward_inputs": (job.precision.compute is None, "precision.param_dtype is null"),
+        "precision.growth_interval": (job.precision.loss_scale is None, "the loss is not scaled"),
         "mesh.sequence_parallel": (mesh.tensor == 1, "mesh.tensor is 1"),
         "mesh.reshard_after_forward": (mesh.shards == 1, "mesh.shards is 1"),
         "mesh.sharding": (mesh.shards == 1, "mesh.shards is 1"),

@@ -40,8 +40,15 @@ def list_per_worker_methods(scenario: Scenario) -> list[str]:
     return [cls.__name__ for cls in find_custom_methods(scenario) if not cls.supports_stacking]
 
 
-def explain_unstacked(scenario: Scenario) -> str:
+def skips_independently(scenario: Scenario, scales_loss: bool) -> bool:
+    """Return whether one replica may skip a step that others take. Stacked ones share their optimizers' step counts."""
+    return scales_loss and scenario.schedule.differs and scenario.mesh.replicas > 1
+
+
+def explain_unstacked(scenario: Scenario, scales_loss: bool) -> str:
     """Return the note for a run that asks for stacked workers, but runs them one at a time."""
+    if skips_independently(scenario, scales_loss):
+        return "engine: workers run one at a time, because each replica has its own loss scale"
     if has_unequal_payloads(scenario):
         return (
             "engine: workers run one at a time, because the sizes of their messages differ. engine.lockstep=false "

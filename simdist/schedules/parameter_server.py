@@ -38,6 +38,9 @@ class ServerSchedule(Schedule):
         **dict.fromkeys(("shards", "matrix_batches"), "updates the whole model on one worker"),
     }
 
+    def adapt_job(self, job: Job) -> Job:
+        return replace(super().adapt_job(job), precision=job.precision.widen_scaled_sums())
+
     def averages(self, axis: str, job: Job) -> Job:
         return replace(job, mesh=MeshShape(1, 1))
 
@@ -60,8 +63,14 @@ class UnshardedPasses:
         params = {p.name: job.precision.computing(local[p.name]) for unit in job.task.units for p in unit.params}
         mutable = {name: params[name] for name in job.task.buffers() if name not in buffers}
         weights = await weigh_labels(job, worker, step, data_shard)
-        objective = weights.apply(job.objective(step, self.micros, data_shard, counts_unlabeled=True))
-        return worker.ops.gradients(objective, params, buffers | mutable)
+        scaler = options.scaler
+        objective = weights.apply(job.objective(step, self.micros, data_shard, counts_unlabeled=True, scaler=scaler))
+        while True:
+            gradients = worker.ops.gradients(objective, params, buffers | mutable)
+            if scaler is None or not scaler.has_overflowed:
+                return gradients
+            # The server counts on this gradient, so search for the scale on which a job would have settled.
+            scaler.back_off()
 
 
 def iter_segment_simulations(

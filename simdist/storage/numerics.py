@@ -42,6 +42,7 @@ CORRECTIONS = (
     (10, "16-bit weights keep their decay, and slow averages of them are float32"),
     (10, "Dion regains its rank after a sparse gradient"),
     (11, "training data comes in shuffled passes, with boundary tokens, and every source is validated on"),
+    (11, "16-bit passes have a float32 loss and float32 sums, and float16 has loss scaling"),
 )
 NUMERICS_REVISION = CORRECTIONS[-1][0]
 

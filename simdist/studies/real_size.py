@@ -207,7 +207,7 @@ def _keep_compared_dtypes(methods: Mapping[str, dict[str, Any]], runs: Mapping[s
             precision = scenario.get("precision") or {}
             dtype = scenario.get("dtype", "float32")
             params = precision.get("param_dtype") or dtype
-            grads = precision.get("reduce_dtype") or params
+            grads = precision.get("reduce_dtype") or dtype
             for key, sent in (("wire.params", params), ("wire.grads", grads), ("wire.factors", dtype)):
                 if methods[other].get(key) in ("bf16", "fp16"):
                     methods[label].setdefault(key, NATIVE_CODECS[sent])

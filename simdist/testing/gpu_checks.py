@@ -35,7 +35,7 @@ STEPS = 6
 #: A decoder of 28M parameters. A step takes tens of milliseconds on a GPU, and under 2 GB.
 TIMED_WORKLOAD = {"name": "decoder", "width": 512, "depth": 8, "heads": 8, "hidden": 1536, "context": 512, "batch": 8}
 _TIMED_STEPS = 12
-_BFLOAT16 = {"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32", "output_dtype": "float32"}}
+_BFLOAT16 = {"precision": {"param_dtype": "bfloat16"}}
 _CODEC = {"wire.grads": "int8(rounding=nearest)"}
 _DDP_METHODS: dict[str, dict[str, Any]] = {
     "buckets": {"mesh.shards": 1, "overlap": "dataflow"},

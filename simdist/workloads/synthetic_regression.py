@@ -155,13 +155,18 @@ class TeacherTask(Task):
             total = torch.zeros(1, dtype=self.output_dtype or dtype, device=self._device)
         error = params[f"matrices.{i}"] - self.optimum[f"matrices.{i}"].to(dtype)
         outer = error @ self.root_a[i].to(dtype)
-        total = total.reshape(()) + outer.square().sum() / 2 + (batch[0][:, i].mean(0).to(dtype) * error).sum()
+        total = self._add_terms(total, outer, batch[0][:, i].mean(0), error)
         return total[None] if self.settings.bias or i + 1 < self.settings.matrices else total
 
     def _add_bias_term(self, params: dict[str, Tensor], total: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
         dtype = params["bias"].dtype
         error = params["bias"] - self.optimum["bias"].to(dtype)
-        return total.reshape(()) + error.square().sum() / 2 + (batch[1].mean(0).to(dtype) * error).sum()
+        return self._add_terms(total, error, batch[1].mean(0), error)
+
+    def _add_terms(self, total: Tensor, outer: Tensor, noise: Tensor, error: Tensor) -> Tensor:
+        """Return the scalar ``total + ||outer||^2 / 2 + <noise, error>``."""
+        dtype = torch.promote_types(error.dtype, torch.float32) if self.widens_loss else error.dtype
+        return total.reshape(()) + outer.to(dtype).square().sum() / 2 + (noise.to(dtype) * error).sum()
 
 
 def _units(settings: Teacher) -> tuple[Unit, ...]:

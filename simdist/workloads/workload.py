@@ -162,6 +162,8 @@ class Task(ABC):
         vectorises: Whether the loss is safe under ``torch.func.vmap``.
         audited: Whether to verify ``joins`` periodically against per-worker losses. True if the user enabled ``joins``.
         output_dtype: The dtype to which the model's output is cast before the loss, or None for no cast.
+        widens_loss: Whether all of the loss should run in float32 although the model runs in 16 bits.
+        casts_unit_inputs: Whether mixed precision casts the floating-point inputs of every unit, as FSDP2 does.
         skips: Whether a step may leave a parameter without a gradient. The parameter is then not updated, as with
             ``grad=None`` in ``torch.optim``.
         notes: Messages shown to the user before the run, such as skipped files and assumptions.
@@ -198,6 +200,8 @@ class Task(ABC):
     audited: bool = False
     skips: bool = False
     output_dtype: torch.dtype | None = None
+    widens_loss: bool = False
+    casts_unit_inputs: bool = True
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
@@ -247,6 +251,30 @@ class Task(ABC):
         pager = Pager(fetch, collect)
         with pager.manage(params):
             yield pager, params
+
+    @contextmanager
+    def provide_initial(self, dtype: torch.dtype) -> Iterator[dict[str, Tensor]]:
+        """Yield the initial parameters in ``dtype``, which are loaded one FSDP unit at a time if the task allows it."""
+        if self.streaming_obstacle:
+            yield {name: x.to(dtype) for name, x in self.initial().items()}
+            return
+        owners = {spec.name: (spec, unit) for unit in self.units for spec in unit.params}
+
+        def fetch(name: str) -> Tensor:
+            spec, unit = owners[name]
+            pager.retain({other.name for other in unit.params})
+            return self.read_initial(spec).to(dtype)
+
+        device = self.read_initial(self.units[-1].params[-1]).device
+        with self.page_params(fetch, lambda name, grad: None, dtype, device) as (pager, params):
+            yield params
+
+    def trace_dtypes(self, dtype: torch.dtype) -> None:  # noqa: B027 (most tasks compute in one dtype)
+        """Set the ``dtypes`` of :attr:`stretches` to those in which the matmuls run if the parameters are ``dtype``."""
+
+    def list_matmul_dtypes(self) -> set[str]:
+        """Return the dtypes other than the parameters' in which matmuls run, as under ``torch.autocast``."""
+        return {one.dtype for segment in self.stretches or () for one in segment.dtypes} - {""}
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the initial values of the buffers that training updates, such as batch norm statistics."""
@@ -299,7 +327,7 @@ class Task(ABC):
 
     @abstractmethod
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
-        """Return the batch's mean loss as a differentiable scalar, computed in ``params``' dtype; no side effects."""
+        """Return the batch's mean loss as a differentiable scalar, in :attr:`output_dtype` if set; no side effects."""
 
     def forward(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch

@@ -20,11 +20,13 @@ from simdist.parallelism import tensor_parallel
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Layout, Values
+from simdist.parallelism.loss_scaling import run_stage_backward
 from simdist.parallelism.pipeline import tied_weights
 from simdist.parallelism.pipeline.links import PlainLink, StageLink
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
+from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
 from simdist.program.repeats import RepeatedLoop
@@ -46,6 +48,7 @@ class PipelineStep:
         borrowed: The latest tied parameters received from earlier stages.
         graphs: The forward passes of ``waiting`` that need not be recomputed, by the micro-batch's number in the run.
         delay: Set to the number of updates between the forward pass of the step's last micro-batch and this update.
+        scaler: Set to the scaler of the step's backward passes, or None without loss scaling.
     """
 
     link: StageLink | None = None
@@ -55,6 +58,7 @@ class PipelineStep:
     borrowed: Values = field(default_factory=dict)
     graphs: dict[int, StagePass] = field(default_factory=dict)
     delay: int = 0
+    scaler: LossScaler | None = None
 
 
 #: A stage's unreduced gradients of one step. The loss is zero before the last stage, and is extended as
@@ -166,7 +170,7 @@ class StagePasses:
                 loss = loss + (weighted / count).to(loss.dtype)
                 unlabeled += bool(job.tracked_params) and is_unlabeled(weighted)
                 output_grads = (weights.scale(torch.ones_like(weighted), micro) / count,)
-            input_grads = self._accumulate(total, *result.backward(output_grads))
+            input_grads = self._accumulate(total, *run_stage_backward(result, output_grads, options.scaler))
             del result, saved
             if stage.previous is not None and stage.previous.differentiated:
                 await link.send(worker, "activation_grads", input_grads, micro)

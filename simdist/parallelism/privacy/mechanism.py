@@ -78,7 +78,10 @@ class GaussianMechanism(GradientTransform):
             slots = (worker * objective.count + micro for micro in micros)
             return [MicroBatch(_sample(self.sampler, slot, step, data_shard), RngKey(slot, step)) for slot in slots]
 
-        return objective.override(batches=list_batches, differentiate=partial(self._differentiate, objective))
+        # Each example's gradient is unscaled before it is clipped.
+        return objective.override(
+            batches=list_batches, differentiate=partial(self._differentiate, objective), scaler=None
+        )
 
     def _differentiate(
         self,
@@ -102,7 +105,8 @@ class GaussianMechanism(GradientTransform):
             flat = loss.new_zeros(sum(sizes))
         for name, noise in zip(names, flat.split(sizes), strict=True):
             sums[name] = sums.get(name, 0) + noise.view(params[name].shape)
-        gradients = {name: part(x / examples.expected).to(params[name].dtype) for name, x in sums.items()}
+        dtype = objective.scaler.dtype if objective.scaler else next(iter(params.values())).dtype
+        gradients = {name: part(x / examples.expected).to(dtype) for name, x in sums.items()}
         return MicroBatchResult(part(loss), gradients, buffers)
 
     def draw_noise(self, worker: int, step: int, size: int) -> Tensor:

@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from simdist.errors import InputError
 from simdist.parallelism.grad_clipping import EPS
-from simdist.program.objective import MicroBatch, Objective, Params, RngKey, is_unlabeled
+from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, Params, RngKey, is_unlabeled
 
 #: Memory budget in bytes for the per-example gradients of one vectorized pass.
 VMAP_BYTES = 32 * 2**20
@@ -94,14 +94,16 @@ def _iter_one_by_one(
     objective: Objective, params: Params, examples: Sequence[Any], draw: RngKey
 ) -> Iterator[tuple[Params, Tensor]]:
     """Yield the gradients and the loss ``[1]`` of each example from a pass of its own, which suits any model."""
+    scale = objective.scaler.apply if objective.scaler else lambda loss: loss
     for example in examples:
         micro = MicroBatch(example, draw)
         if objective.differentiate is not None:
-            loss, gradients, _ = objective.differentiate(params, {}, micro, lambda loss: loss)
+            result = objective.differentiate(params, {}, micro, scale)
         else:
             leaves = {name: x.detach().requires_grad_(objective.requires_grad(name)) for name, x in params.items()}
-            loss = objective.run(leaves, {}, micro)[0]
-            gradients = _differentiate(loss, leaves)
+            loss = scale(objective.run(leaves, {}, micro)[0])
+            result = MicroBatchResult(loss, _differentiate(loss, leaves), {})
+        loss, gradients, _ = result.unscale(objective.scaler)
         yield {name: x.to_dense() for name, x in gradients.items()}, loss.detach().reshape(1)
 
 

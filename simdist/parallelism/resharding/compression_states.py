@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
+from operator import itemgetter
 from typing import Any
 
 from simdist.aggregation import Aggregation
 from simdist.errors import InputError
 from simdist.parallelism.grad_reduction import Compressions
 from simdist.parallelism.layout import Layout
+from simdist.parallelism.loss_scaling import STATE_KEY
 from simdist.parallelism.resharding.fields import check_fields, flatten_fields, has_dims, unflatten_fields
 from simdist.parallelism.resharding.tensors import Grid, NoteFn, reshard_tensor, select, take_scalar
 from simdist.program import MeshShape
@@ -33,6 +35,10 @@ def reshard_compression_states(
     pieces = new.pieces
     result: Grid = [[dict(states) for states in row] for row in initial]
     for key in initial[0][0]:
+        if key == STATE_KEY:  # replicas that had their own scales continue with the lowest
+            lowest = min((row[0][key] for row in saved), key=itemgetter("scale"))
+            result = [[states | {key: lowest} for states in row] for row in result]
+            continue
         axis, _, name = key.partition("/")
         method = chosen.select_for_parameter(axis, name, pieces[name].role)
         assert method is not None

@@ -26,6 +26,7 @@ _WORDS = {
     "ddp_sync": "DDP synchronization",
     "fsdp_sync": "FSDP setup and checks",
     "grad_clip": "gradient clipping",
+    "grad_overflow": "overflow checks",
     "objects": "Python objects",
     "redistribute": "DTensor redistribution",
     "script": "the script's own calls",

@@ -360,7 +360,8 @@ class FederatedProgram(ReplicaProgram, ABC):
 def _is_plain_step(job: Job) -> bool:
     """Return whether a client's step is one vectorizable pass and an update whose only scalar state counts steps."""
     task = job.task
-    extras = job.transforms or job.attack or job.shard_dims or job.precision.compute or task.skips or task.buffers()
+    is_mixed = job.precision.compute or job.precision.loss_scale
+    extras = job.transforms or job.attack or job.shard_dims or is_mixed or task.skips or task.buffers()
     return (
         task.vectorises and job.mesh.workers == len(job.rounds) == 1 and type(job.rule) in (SGD, AdamW) and not extras
     )

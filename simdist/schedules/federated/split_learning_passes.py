@@ -10,6 +10,7 @@ from torch import Tensor
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import weigh_labels
+from simdist.parallelism.loss_scaling import run_stage_backward
 from simdist.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
 from simdist.parallelism.pipeline.links import Direction, StageLink, name_boundary
 from simdist.parallelism.pipeline.passes import PipelineStep, StageGradients
@@ -95,7 +96,7 @@ class SidePasses:
 
         async def run_backward(stage: StageTask, result: StagePass, micro: MicroBatch, output_grads: Tensors) -> None:
             await self._record(worker, local, stage, micro, backward=True)
-            input_grads, grads = result.backward(output_grads)
+            input_grads, grads = run_stage_backward(result, output_grads, options.scaler)
             for name, grad in grads.items():
                 grad = grad.to(job.precision.reduce or grad.dtype).contiguous()
                 total[name] = total[name] + grad if name in total else grad

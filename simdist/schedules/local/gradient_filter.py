@@ -19,6 +19,7 @@ from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism import Values
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
+from simdist.parallelism.loss_scaling import is_skipped
 from simdist.parallelism.replica import WorkerState
 from simdist.parallelism.resharding.tensors import Grid, NoteFn, select
 from simdist.parallelism.resharding.worker_states import reshard_values
@@ -144,7 +145,7 @@ class FilterProgram(OuterLoopProgram):
             return layout.unstack(x.to(grad.dtype) for (x, _), (_, grad, _) in zip(results, stacks, strict=True))
 
         trained, report = await self.replica.train(worker.within("shards"), state.trained, step, filter_all)
-        return state._replace(trained=trained, moments=moments), report
+        return state._replace(trained=trained, moments=state.moments if is_skipped(trained) else moments), report
 
     def held(self, worker: Worker, state: Any) -> dict[str, float]:
         sizes = super().held(worker, state._replace(moments=[]))

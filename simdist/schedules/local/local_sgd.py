@@ -72,7 +72,7 @@ class LocalSGDProgram(OuterLoopProgram):
             means, _ = await self.gradient_reduction.average(grads, {}, "grad_reduce", worker, step)
             return means
 
-        trained, report = await self.replica.train(worker.within("shards"), state.trained, step, average)
+        trained, report = await self.replica.train(worker.within("shards"), state.trained, step, average, peers=worker)
         # The replicas are still identical, so their parameters are the anchor of the first round.
         anchor = self.outer.layout.stack(self.replica.layout.unstack(trained.params))
         return state._replace(trained=trained, anchor=anchor), report

@@ -8,6 +8,7 @@ from typing import Any
 from simdist.files.folder_format import FORMAT_VERSION
 from simdist.settings.registry import parse_call
 from simdist.settings.units import parse_rate
+from simdist.storage.migration.precision import find_former_precision
 from simdist.storage.migration.records import FIRST_FORMAT_KEY
 
 #: NCCL's ``gpu`` has a new default within the value of this key, so a user can give the key and still take the default.
@@ -16,6 +17,10 @@ COLLECTIVES_KEY = "network.collectives"
 BUDGETS_SINCE = 8
 #: The format since which the defaults of the network follow the device.
 _DEVICE_DEFAULTS_SINCE = 8
+#: The format since which ``precision`` has the defaults of FSDP2 and torchtitan.
+_PRECISION_DEFAULTS_SINCE = 9
+#: Keys whose given value may still stand for a default: that of a part of the value, or null.
+PARTLY_DEFAULT_KEYS = frozenset({COLLECTIVES_KEY, "precision.reduce_dtype", "precision.output_dtype"})
 #: The current value of each default that has changed, by the first format that had it and the end of its dotted key.
 #: Optimizers have many keys.
 _CHANGED_DEFAULTS: dict[int, dict[str, Any]] = {
@@ -77,6 +82,8 @@ def find_former_defaults(
             former[key] = value
     if had_fixed_network and _differ_in_default_gpu(stored.get(COLLECTIVES_KEY), given.get(COLLECTIVES_KEY)):
         former[COLLECTIVES_KEY] = stored[COLLECTIVES_KEY]
+    if started < _PRECISION_DEFAULTS_SINCE:  # these depend on the run's own dtypes, so no other run can supply them
+        former |= find_former_precision(given)
     return former
 
 

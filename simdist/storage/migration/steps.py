@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION
-from simdist.storage.migration import checkpoint_manifests, recordings, records, settings, torch_optimizers
+from simdist.storage.migration import checkpoint_manifests, precision, recordings, records, settings, torch_optimizers
 
-Kind = Literal["settings", "environment", "summary", "recording", "pickle", "checkpoint"]
+Kind = Literal["sweep", "settings", "environment", "summary", "recording", "pickle", "checkpoint"]
 
 #: Each step edits, in place, the data of its kind whose format is below the given one.
 STEPS: tuple[tuple[int, Kind, Callable[[dict[str, Any]], None]], ...] = (
@@ -32,6 +32,8 @@ STEPS: tuple[tuple[int, Kind, Callable[[dict[str, Any]], None]], ...] = (
     (8, "summary", settings.upgrade_former_meshes),
     (8, "pickle", torch_optimizers.add_missing_attributes),
     (9, "settings", settings.keep_data_order),
+    (9, "sweep", precision.keep_overridden_precision),
+    (9, "settings", precision.keep_precision),
     (9, "environment", records.keep_first_format),
     # By checkpoint format. Format 6 has its timing revision only since 0.10.0.
     (3, "checkpoint", checkpoint_manifests.recover_scenario),
@@ -55,7 +57,7 @@ def upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     upgraded = {key: value for key, value in stored.items() if key != FORMAT_KEY}
     if version >= FORMAT_VERSION:
         return upgraded
-    upgraded = copy.deepcopy(upgraded)
+    upgraded = _apply_steps("sweep", copy.deepcopy(upgraded), version)
     if _apply_steps("settings", settings.get_section(upgraded, "base") or upgraded, version) is not upgraded:
         settings.upgrade_overrides(upgraded, version)
     return upgraded

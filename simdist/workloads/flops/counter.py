@@ -12,7 +12,7 @@ module (``torch.utils.checkpoint``) counts, but recomputation inside a kernel do
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -21,10 +21,11 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
-from simdist.compute_types import PassOperators, add_operators
+from simdist.compute_types import DtypeFlops, PassOperators, add_operators, to_matmul_dtype
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
+from simdist.workloads.flops.autocast import find_autocast_dtype
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
 from simdist.workloads.flops.matmul import MATMUL_FORMULAS
@@ -34,6 +35,7 @@ from simdist.workloads.flops.operator_kinds import (
     describe_attention,
     describe_call,
     find_causal_share,
+    list_factors,
 )
 from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
 from simdist.workloads.flops.stand_ins import STAND_IN_FORMULAS
@@ -77,6 +79,7 @@ class FlopCounter(EagerDispatchMode):
             matmul, as in torchtitan.
         moved: Per owner, the bytes of all operation inputs and outputs, excluding views. Unlike FLOPs, this differs
             between fused and unfused kernels.
+        dtypes: Per owner, the dtype and FLOPs of each matmul, convolution and attention call of a forward pass.
         unknown: Maps the name of each operation that may do matmuls but has no formula to (calls, bytes).
     """
 
@@ -86,6 +89,7 @@ class FlopCounter(EagerDispatchMode):
         self.spared: dict[int, float] = defaultdict(float)
         self._matmul_counts: dict[int, int] = defaultdict(int)
         self.moved: dict[int, float] = defaultdict(float)
+        self.dtypes: dict[int, list[DtypeFlops]] = defaultdict(list)
         self.unknown: dict[str, tuple[int, float]] = {}
         #: Per owner, the operators of forward passes, which includes those that a backward pass recomputes.
         self._operators: dict[int, list[PassOperators]] = defaultdict(list)
@@ -159,6 +163,8 @@ class FlopCounter(EagerDispatchMode):
                 if flops and not (computes_gradient() or self._in_attention):
                     self._latest = self._operators[owner]
                     self._latest.append(describe_call(func, operation, flops))
+                    is_attention = self._latest[-1].attention_flops > 0
+                    self._note_dtype(list_factors(name, operation), flops, is_attention, name not in LINALG_FORMULAS)
             except Exception:  # the formula does not support these arguments, such as nested tensors
                 self._add_unknown(func._schema.name, _total_bytes((args, kwargs, out)))
         elif get_formula_name(func) in _EMPTY_OPS and out.numel():
@@ -166,6 +172,14 @@ class FlopCounter(EagerDispatchMode):
         elif func is torch.ops.aten._log_softmax.default:
             self._mark_logits(out.numel())
         return out
+
+    def _note_dtype(self, factors: Sequence[Tensor], flops: float, is_attention: bool, is_cast: bool = True) -> None:
+        """Record the dtype of a call, which is that of its first factor. ``is_cast`` is whether autocast applies."""
+        if not (factors and flops):
+            return
+        dtype = to_matmul_dtype(find_autocast_dtype(factors[0]) if is_cast else factors[0].dtype)
+        gradients = min(2, sum(x.requires_grad for x in factors)) if torch.is_grad_enabled() else 0
+        self.dtypes[self._owner()].append(DtypeFlops(dtype, is_attention, flops, gradients * flops))
 
     def _mark_logits(self, count: int) -> None:
         """Record that the latest matmul gave the ``count`` logits of a cross entropy, if it gave at least as many."""
@@ -196,6 +210,8 @@ class FlopCounter(EagerDispatchMode):
         if not query.is_nested:
             share = find_causal_share(query, key) if is_causal else 1.0
             self._operators[self._owner()].append(describe_attention(query, key, value, self.flops - before, share))
+            # Autocast has not yet cast the arguments, and the CPU's kernel may compute in float32.
+            self._note_dtype([out], self.flops - before, is_attention=True)
         return out
 
     def _note_kernel(

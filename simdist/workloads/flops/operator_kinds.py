@@ -62,11 +62,16 @@ def find_causal_share(query: Tensor, key: Tensor) -> float:
     return count_attended_keys(key.shape[-2]) / key.shape[-2]
 
 
-def _describe_product(name: str, op: Operation, backward: bool) -> PassOperators:
-    """Describe a matmul, a convolution or another operator that is made of matmuls."""
+def list_factors(name: str, op: Operation) -> list[Tensor]:
+    """Return the matrices that a call of the operator ``name`` multiplies."""
     # The first argument of addmm is only added to the result.
     factors = {key: x for key, x in op.arguments.items() if not (key == "self" and name.startswith(("add", "badd")))}
-    inputs = [x for x in iter_tensors(factors) if x.ndim > 1]
+    return [x for x in iter_tensors(factors) if x.ndim > 1]
+
+
+def _describe_product(name: str, op: Operation, backward: bool) -> PassOperators:
+    """Describe a matmul, a convolution or another operator that is made of matmuls."""
+    inputs = list_factors(name, op)
     results = sum(map(_count, iter_tensors(op.out)))
     operands = sum(map(_count, inputs)) + results
     weights = _count_weights(name, op.arguments)

@@ -17,8 +17,10 @@ from simdist.program.state_serialization import count_bytes
 from simdist.workloads.activation_memory import LiveMemoryTracker, with_checkpointing, with_fused_kernels
 from simdist.workloads.flops import as_written, storage_of, tensors_in
 from simdist.workloads.module_adapter.execution_order import segment_indices
+from simdist.workloads.module_adapter.input_casts import cast_meta_module
+from simdist.workloads.module_adapter.matmul_dtypes import list_unit_names
 from simdist.workloads.module_adapter.meta_support import support_meta_device
-from simdist.workloads.module_adapter.unit_tracker import ROOT, UnitTracker
+from simdist.workloads.module_adapter.unit_tracker import UnitTracker
 from simdist.workloads.workload import Footprint
 
 
@@ -41,10 +43,10 @@ def module_footprints(
     device = next(module.parameters()).device
     if device.type != "meta":
         return None
-    units = sorted({segment.unit for segment in stretches} - {ROOT})
+    units = list_unit_names(stretches)
     try:
         with (
-            _cast_parameters(module, dtype),
+            cast_meta_module(module, units, dtype),
             _checkpointed(module, units, checkpointing),
             as_written(),
             MetaShapeMode(),
@@ -59,23 +61,6 @@ def module_footprints(
         forward=first.forward + batch_bytes, kept=first.kept + batch_bytes, held=first.held + batch_bytes
     )
     return (first, *others)
-
-
-@contextmanager
-def _cast_parameters(module: nn.Module, dtype: torch.dtype) -> Iterator[None]:
-    """Temporarily cast the module's parameters to ``dtype``, and restore their data and gradients on exit.
-
-    The module is modified in place because closures attached to it may refer to the original instead of a copy.
-    """
-    before = [(x, x.data, x.grad) for x in module.parameters()]
-    for x, _, _ in before:
-        x.data, x.grad = x.data.to(dtype), None
-    try:
-        yield
-    finally:
-        for x, data, grad in before:
-            x.grad = None
-            x.data, x.grad = data, grad
 
 
 @contextmanager

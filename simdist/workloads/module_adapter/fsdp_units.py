@@ -15,6 +15,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.saved_tensors import hook_saved_tensors
 from simdist.workloads.flops import Completions, FlopCounter, again, storage_of, tensors_in, unknown_work
+from simdist.workloads.flops.autocast import watch_autocast
 from simdist.workloads.flops.zero_flop_ops import is_view
 from simdist.workloads.module_adapter.execution_order import (
     build_segments,
@@ -25,6 +26,7 @@ from simdist.workloads.module_adapter.execution_order import (
 )
 from simdist.workloads.module_adapter.grad_order import RecordedBackward, gradients_in_order
 from simdist.workloads.module_adapter.layout import unit_of
+from simdist.workloads.module_adapter.matmul_dtypes import attach_dtypes
 from simdist.workloads.module_adapter.unit_tracker import ROOT, CallPart, UnitTracker
 from simdist.workloads.workload import ParamSpec, Unit
 
@@ -102,6 +104,8 @@ def measure_units(
     differentiated = set[tuple[str, int]]().union(*(item.differentiated for item in passes))
     stretches = build_segments([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
     stretches = _attach_operators(stretches, passes)
+    dtype = next(iter(params.values())).dtype
+    stretches = attach_dtypes(stretches, [(item.forward, item.parts[: item.ahead]) for item in passes], dtype)
     needed, spared = mean(lambda item: item.needed), mean(lambda item: item.spared)
     work = {name: sum(item.forward_flops for item in stretches if item.unit == name) for name in present}
     numbered = {name: number for number, name in enumerate(params, 1)}
@@ -216,7 +220,7 @@ def _measure_pass(
 
     with tracker.track():
         try:
-            with forward, hook_saved_tensors(note) if saves else nullcontext():
+            with watch_autocast(), forward, hook_saved_tensors(note) if saves else nullcontext():
                 value = loss()
         except RuntimeError as error:
             if not saves or "saved tensor hooks" not in str(error):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 import types
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -26,12 +27,16 @@ from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.hidden_state import is_opaque
+from simdist.workloads.module_adapter.input_casts import cast_meta_module
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.matmul_dtypes import list_unit_names, trace_dtypes
 from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.module_stages import ModuleStage
 from simdist.workloads.module_adapter.param_roles import infer_layouts, unfreeze_parameters
+from simdist.workloads.module_adapter.shape_copy import trace_shapes
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
+from simdist.workloads.module_adapter.wide_losses import widen_losses
 from simdist.workloads.stages import Stage, StagePass
 from simdist.workloads.user_objects.module_isolation import Loan, open_loan, return_objects
 from simdist.workloads.user_objects.object_graph import CACHED_FUNCTION, ObjectGraph
@@ -121,6 +126,7 @@ class ModuleShapesTask(Task):
             return torch.stack(sums).sum()
 
         self._module, self._inputs, self._layout, self._run = module, inputs, layout, run
+        self._traced_dtype = next(module.parameters()).dtype
         try:
             with unfreeze_parameters(module), as_written():
                 value = run()
@@ -156,6 +162,16 @@ class ModuleShapesTask(Task):
             _, contents = probe_stages(self, self._module, self._layout, starts, [lambda: nullcontext(self._run)])
         return [ModuleStage(own, refuse_to_run) for own in contents]
 
+    def trace_dtypes(self, dtype: torch.dtype) -> None:
+        if dtype == self._traced_dtype:
+            return
+        self._traced_dtype, segments = dtype, self.stretches or ()
+        inputs = [_on_meta(x, dtype) for x in self._inputs]
+        self._loan.activate()
+        # If the module fails in this dtype, the dtypes of the first trace remain.
+        with suppress(Exception), trace_shapes(), cast_meta_module(self._module, list_unit_names(segments), dtype):
+            self.stretches = trace_dtypes(self._module, [partial(self._module, *inputs)], segments, dtype)
+
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         def run(module: nn.Module) -> Tensor:
             leaves = tree_leaves(module(*(_on_meta(x, dtype) for x in self._inputs)))
@@ -163,7 +179,8 @@ class ModuleShapesTask(Task):
             return torch.stack([dummy_loss(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
 
         self._loan.activate()
-        return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
+        with widen_losses() if self.widens_loss else nullcontext():
+            return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
 
     def _assumed_loss(self, scores: Tensor) -> Tensor:
         """Return a cross entropy over the last dimension, which is the most common and most memory-intensive loss."""

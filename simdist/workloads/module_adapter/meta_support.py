@@ -25,11 +25,11 @@ def support_meta_device(device: torch.device) -> Iterator[None]:
         yield
 
 
-def _allow_disabling_autocast(original: Callable[..., None]) -> Callable[..., None]:
-    """Accept ``torch.autocast(x.device.type, enabled=False)`` for a meta tensor ``x``."""
+def _allow_autocast(original: Callable[..., None]) -> Callable[..., None]:
+    """Accept ``torch.autocast(x.device.type)`` for a meta tensor ``x``, on which it casts nothing."""
 
-    def init(self: Any, device_type: str, dtype: Any = None, enabled: bool = True, *args: Any, **kwargs: Any) -> None:
-        original(self, "cpu" if device_type == "meta" and not enabled else device_type, dtype, enabled, *args, **kwargs)
+    def init(self: Any, device_type: str, *args: Any, **kwargs: Any) -> None:
+        original(self, "cpu" if device_type == "meta" else device_type, *args, **kwargs)
 
     return init
 
@@ -44,4 +44,4 @@ def _skip_self_assignment(original: Callable[..., None]) -> Callable[..., None]:
     return assign
 
 
-_WRAPPERS = (torch.autocast, "__init__", _allow_disabling_autocast), (parametrize, "_maybe_set", _skip_self_assignment)
+_WRAPPERS = (torch.autocast, "__init__", _allow_autocast), (parametrize, "_maybe_set", _skip_self_assignment)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from functools import cached_property, partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map
 
 from simdist.compute_types import Checkpointing
 from simdist.errors import RunError
+from simdist.program.forward_segment import ForwardSegment
 from simdist.program.mapped_tensors import map_to_file, release_mapped_pages
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
@@ -29,7 +30,9 @@ from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
+from simdist.workloads.module_adapter.input_casts import InputCast
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.matmul_dtypes import list_unit_names, trace_dtypes
 from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
 from simdist.workloads.module_adapter.module_pager import ModulePager
@@ -50,6 +53,7 @@ from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding, run_backward
+from simdist.workloads.module_adapter.wide_losses import widen, widen_losses
 from simdist.workloads.paging import BUILT_WHOLE, Pager, make_placeholder
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
@@ -124,6 +128,9 @@ class ModuleTask(Task):
         self._training = True
         self._loader = ModuleStateLoader(module, self._layout, offloaded)
         self._embedding: nn.Embedding | None = None
+        self._shapes = shapes
+        self._input_cast: InputCast | None = None
+        self._traced: dict[tuple[object, ...], tuple[ForwardSegment, ...] | None] = {}
 
         names = unit_names(module, settings.units)
         trials = None
@@ -321,8 +328,31 @@ class ModuleTask(Task):
     def around(self, draw: RngKey, *, watched: bool = False) -> Iterator[RngUsage]:
         self._loan.activate()
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
-        with seed_global_rngs(key, watched=watched) as drawing, support_meta_device(self._device):
+        with seed_global_rngs(key, watched=watched) as drawing, support_meta_device(self._device), self._widen_losses():
             yield drawing
+
+    def _widen_losses(self) -> AbstractContextManager[None]:
+        return widen_losses() if self.widens_loss else nullcontext()
+
+    def trace_dtypes(self, dtype: torch.dtype) -> None:
+        if dtype == self._dtype and self.output_dtype is None:  # as in the passes that counted the FLOPs
+            return
+        key = dtype, self.output_dtype, self.widens_loss, self.casts_unit_inputs
+        if key not in self._traced:
+            self._traced[key] = self.stretches
+            # A run reports a module that fails in this dtype, and a plan keeps the dtypes of the first trace.
+            with suppress(Exception), self.around(RngKey(0, 1)):
+                self._traced[key] = self._trace_segments(dtype)
+        self.stretches = self._traced[key]
+
+    def _trace_segments(self, dtype: torch.dtype) -> tuple[ForwardSegment, ...]:
+        segments = self.stretches or ()
+        if self._shapes is not None:
+            return self._shapes.trace_dtypes(partial(self._loss_caller.loss, batch=self.batch(0, 1)), segments, dtype)
+        micros = [MicroBatch(self.batch(slot, 1), RngKey(slot, 1)) for slot in range(self._probe_batches)]
+        with self.provide_initial(dtype) as params:
+            buffers = {name: x for name, x in self._changing.items() if name not in params}
+            return trace_dtypes(self.module, [partial(self.run, params, buffers, x) for x in micros], segments, dtype)
 
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the detached training loss of a batch, using the current state of the global RNGs."""
@@ -367,11 +397,12 @@ class ModuleTask(Task):
 
         def run(module: nn.Module) -> Tensor:
             def call_module(*args: Any, **kwargs: Any) -> Any:
-                return _cast_floats(module(*args, **kwargs), self.output_dtype)
+                return self._cast_output(module(*args, **kwargs))
 
-            return self._loss_caller.loss(call_module, tree_map(prepare_input, batch))
+            with self._widen_losses():
+                return self._loss_caller.loss(call_module, tree_map(prepare_input, batch))
 
-        key = dtype, checkpointing, self.output_dtype, is_loss_fused()
+        key = dtype, checkpointing, self.output_dtype, self.widens_loss, is_loss_fused()
         if key not in self._footprints:
             segments = self.stretches or ()
             self._footprints[key] = module_footprints(self.module, segments, batch, run, dtype, checkpointing)
@@ -437,21 +468,35 @@ class ModuleTask(Task):
         """Return the loss of a batch for the module, which must hold ``params``; append its output to ``outputs``."""
         dtype = next(iter(params.values())).dtype
         is_mixed = dtype != self._dtype
+        self._cast_unit_inputs(dtype if is_mixed and self.casts_unit_inputs else None)
 
         def call_module(*args: Any, **kwargs: Any) -> Any:
             if is_mixed:  # FSDP2 likewise casts forward inputs to the parameter dtype
                 args, kwargs = _cast_floats((args, kwargs), dtype)
-            output = _cast_floats(self.module(*args, **kwargs), self.output_dtype)
+            output = self._cast_output(self.module(*args, **kwargs))
             if outputs is not None:
                 outputs.append(output)
             return output
 
-        with support_meta_device(self._device):
+        with support_meta_device(self._device), self._widen_losses():
             # The module may modify its input in place or set requires_grad on it.
             data = tree_map(lambda x: x.clone() if isinstance(x, Tensor) else x, data)
             if is_mixed:  # many loss functions need the target in the dtype of the output
                 data = _cast_floats(data, torch.promote_types(dtype, self.output_dtype or dtype))
             return self._loss_caller.loss(call_module, data)
+
+    def _cast_unit_inputs(self, dtype: torch.dtype | None) -> None:
+        if self._input_cast is None and dtype is not None:
+            self._input_cast = InputCast()
+            self._input_cast.register(self.module, list_unit_names(self.stretches or ()))
+        if self._input_cast is not None:
+            self._input_cast.dtype = dtype
+
+    def _cast_output(self, output: Any) -> Any:
+        if not self.widens_loss:
+            return _cast_floats(output, self.output_dtype)
+        # A module that returns its loss may return its logits too, of which nothing needs a copy.
+        return output if self._loss_caller.function is None else widen(output)
 
     def collect_buffers(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
         """Return the updated buffers after a pass.

@@ -13,8 +13,11 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 from torch.utils._pytree import tree_map_only
 
+from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import MetaShapeMode
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
+from simdist.workloads.module_adapter.input_casts import cast_meta_module
+from simdist.workloads.module_adapter.matmul_dtypes import list_unit_names, trace_dtypes
 from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.workload import ParamSpec
 
@@ -51,6 +54,13 @@ class ShapeCopy(NamedTuple):
             note = describe_failure(error)
         measured = measure_original()
         return measured._replace(notes=(*measured.notes, note))
+
+    def trace_dtypes(
+        self, loss: Callable[[Callable[..., Any]], Tensor], segments: Sequence[ForwardSegment], dtype: torch.dtype
+    ) -> tuple[ForwardSegment, ...]:
+        """Trace the copy with parameters in ``dtype``, as :func:`~.matmul_dtypes.trace_dtypes` does."""
+        with trace_shapes(), cast_meta_module(self.module, list_unit_names(segments), dtype):
+            return trace_dtypes(self.module, [partial(loss, self._call)], segments, dtype)
 
     def _call(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module with the shapes of the arguments."""
