@@ -56,7 +56,8 @@ def run_micro_batch(
     """
 
     def scale_loss(loss: Tensor) -> Tensor:
-        scaled = scale_for_accumulation(objective.scaler.apply(loss) if objective.scaler else loss, objective)
+        scaled = scale_for_accumulation(loss, objective)
+        scaled = objective.scaler.apply(scaled) if objective.scaler else scaled
         return scaled * workers if workers > 1 else scaled
 
     with objective.around(micro.draw):

@@ -10,7 +10,7 @@ For L blocks and a micro-batch of S tokens whose residual stream has A bytes, ea
 - ``tensor_backward``: ((4 + c) L + 2) A per micro-batch. c is 0 without activation checkpointing, 3 for ``full`` with
   sequence parallelism, and otherwise 2.
 - ``grad_reduce``: twice the gradients of the norms and routers that see only part of the activations. As in
-  FSDP2 since torch 2.15, they are summed in the dtype of the other gradient reductions.
+  FSDP2 of torch 2.16, they are summed in the dtype of the other gradient reductions.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ FEATURES = {
     **{key: Feature((f"mesh.{key}",)) for key in ("shards", "stages", "gradient_sync", "matrix_batches")},
     "ema": Feature(("evaluation.ema", "evaluation.swa")),
     # The model applies the output dtype itself, under any schedule.
-    "precision": Feature(("precision.param_dtype", "precision.reduce_dtype")),
+    "precision": Feature(("precision.param_dtype", "precision.reduce_dtype", "precision.loss_scale")),
     "one_replica": Feature(("mesh.replicas",), kind="1", when=lambda size, _: size == 1, remedy="2"),
     "one_stage": Feature(("mesh.stages",), kind="1", when=lambda size, _: size == 1, remedy="2"),
     "kept_params": Feature(("mesh.sharding",)),

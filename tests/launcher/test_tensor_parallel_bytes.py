@@ -48,9 +48,9 @@ def test_planned_bytes_equal_dtensors(launched, shards, sequence_parallel, check
     is_shards = real.purpose.isin(["param_gather", "grad_reduce"]) & (real.op != "all_reduce")
     real = real.assign(axis=is_shards.map({True: "shards", False: "tensor"}))
     sent = [ledger.groupby(["axis", "op"]).sent_bytes_total.sum().to_dict() for ledger in (planned, real)]
-    if shards > 1 and torch.__version__ >= "2.16":
-        # This FSDP2 sums the norms' gradients in float32. Plans follow earlier versions, which sum them in bfloat16.
+    if shards > 1 and torch.__version__ < "2.16":
+        # This FSDP2 sums the norms' gradients in bfloat16. Plans follow later versions, which sum them in float32.
         norms = planned[(planned.axis == "tensor") & (planned.purpose == "grad_reduce")]
-        sent[0]["tensor", "all_reduce"] += norms.sent_bytes_total.sum()
+        sent[0]["tensor", "all_reduce"] -= norms.sent_bytes_total.sum() // 2
     assert sent[0] == sent[1]
     assert sent[0]["tensor", "all_reduce"] > 0

@@ -31,6 +31,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from simdist.optimizers import AdamW
 from simdist.program.objective import RngKey
 from simdist.runs.builders import build_task
+from simdist.runs.precision import select_loss_scale
 from simdist.scenario import Scenario
 from simdist.workloads.activation_memory import with_checkpointing
 from simdist.workloads.module_adapter.forward_call import LossCaller
@@ -138,7 +139,11 @@ def train(
     trained = [x for x in model.parameters() if x.requires_grad]
     # number by number it is the same on each rank's own shards, which take half of the time that DTensors take
     shards = [_shard_of(x) for x in trained]
-    optimizer = torch.optim.AdamW(shards, rule.lr, rule.betas, rule.eps, rule.weight_decay)
+    precision = scenario.precision
+    scale = select_loss_scale(scenario, task)
+    scaler = torch.amp.GradScaler("cpu", scale or 1.0, growth_interval=precision.growth_interval, enabled=bool(scale))
+    # a scaler needs DTensors to tell the other ranks of an overflow
+    optimizer = torch.optim.AdamW(trained if scale else shards, rule.lr, rule.betas, rule.eps, rule.weight_decay)
     calling = LossCaller(module, workload.model, workload.loss, workload.target)
     steps = []
     with watched or nullcontext():
@@ -148,13 +153,15 @@ def train(
                     slot = dist.get_rank() * scenario.accumulate + micro
                     with _synchronised(model, scenario, micro), task.around(RngKey(slot, step)):
                         loss = calling.loss(model, task.batch(slot, step))
-                        (loss / scenario.accumulate).backward()
+                        torch.autograd.backward(scaler.scale(loss / scenario.accumulate))
+                scaler.unscale_(optimizer)
                 if scenario.clip_grad_norm is not None:
                     torch.nn.utils.clip_grad_norm_(trained, scenario.clip_grad_norm)
                 for shard, x in zip(shards, trained, strict=True):
                     shard.grad = None if x.grad is None else _shard_of(x.grad)
-                    x.grad = None
-                optimizer.step()
+                scaler.step(optimizer)
+                scaler.update()
+                model.zero_grad()
             steps.append(noting.seen)
     params, wrapper = {}, "_checkpoint_wrapped_module."
     found = {name.replace(wrapper, ""): x for name, x in module.named_parameters()}
@@ -189,7 +196,7 @@ def _synchronised(model: Any, scenario: Scenario, micro: int) -> AbstractContext
 
 
 def _shard(module: nn.Module, units: Sequence[str], scenario: Scenario) -> None:
-    mesh, codecs, output = scenario.mesh, scenario.codecs, scenario.precision.output_dtype
+    mesh, wire, policy = scenario.mesh, scenario.wire, scenario.precision
     axes = {"replicate": mesh.replicas, "shard": mesh.shards}
     if mesh.replicas == 1:
         del axes["replicate"]
@@ -197,11 +204,18 @@ def _shard(module: nn.Module, units: Sequence[str], scenario: Scenario) -> None:
         "mesh": init_device_mesh("cpu", tuple(axes.values()), mesh_dim_names=tuple(axes)),
         "reshard_after_forward": mesh.reshard_after_forward,
     }
-    precision = {"param_dtype": DTYPES[codecs["params"]], "reduce_dtype": DTYPES[codecs["grads"]]}
+    # what the scenario leaves unset is left to FSDP2
+    precision: dict[str, Any] = {
+        "param_dtype": DTYPES[wire.params] if wire.params else getattr(torch, policy.param_dtype or "", None),
+        "reduce_dtype": DTYPES[wire.grads] if wire.grads else getattr(torch, policy.reduce_dtype or "", None),
+    }
     # from the inside out: a unit does not take what is a unit's already
     for unit in reversed(units):
-        fully_shard(module.get_submodule(unit), mp_policy=MixedPrecisionPolicy(**precision), **settings)
-    whole = MixedPrecisionPolicy(**precision, output_dtype=None if output is None else getattr(torch, output))
+        inner = MixedPrecisionPolicy(**precision, cast_forward_inputs=policy.cast_forward_inputs)
+        fully_shard(module.get_submodule(unit), mp_policy=inner, **settings)
+    # torchtitan's loss casts the logits to float32
+    output = policy.output_dtype or ("float32" if policy.param_dtype in ("bfloat16", "float16") else "unchanged")
+    whole = MixedPrecisionPolicy(**precision, output_dtype=getattr(torch, output, None))
     fully_shard(module, mp_policy=whole, **settings)
 
 

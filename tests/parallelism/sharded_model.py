@@ -105,6 +105,29 @@ class Idle(Net):
         self.encoder.blocks[0].idle = nn.Linear(3, 3)
 
 
+class ShiftedBlock(Block):
+    def forward(self, x: Tensor, table: Tensor) -> Tensor:  # type: ignore[override]
+        return super().forward(x * table)
+
+
+class WithTable(nn.Module):
+    """Passes a float32 buffer to each block, as decoders do with their rotary tables."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.inlet = nn.Linear(9, WIDTH)
+        self.blocks = nn.ModuleList(ShiftedBlock() for _ in range(2))
+        self.head = nn.Linear(WIDTH, CLASSES)
+        self.register_buffer("table", torch.linspace(0.7, 1.3, WIDTH), persistent=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.inlet(x)
+        for block in self.blocks:
+            x = block(x, table=self.table)
+        scores: Tensor = self.head(x)
+        return scores
+
+
 def frozen(*names: str) -> nn.Module:
     net = Net()
     for name in names:

@@ -48,7 +48,7 @@ def planned(name: str, dtype: torch.dtype, reshard: int | None = None) -> PeakMe
         "mesh.reshard_after_forward": reshard,
         "wire.params": native(dtype),
         "precision.param_dtype": str(dtype).removeprefix("torch."),
-        "precision.output_dtype": None,
+        "precision.output_dtype": "unchanged",
         "compute.software": "eager",  # the tracked step calls PyTorch's own cross-entropy
         "workload.units": MODELS[name],
     }

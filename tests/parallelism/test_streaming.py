@@ -36,6 +36,7 @@ SETTINGS = {
     "orth_dion": HSDP | {"optimizer": {"name": "orth_dion", "lr": 0.01, "rank": 2}},
     "int8": INT8,
     "bfloat16": BFLOAT16,
+    "float16": {"steps": 4, "precision": {"param_dtype": "float16", "reduce_dtype": "float16"}},
     "tied": {"workload": DECODER | {"tied": True, "positions": "learned", "biases": True}, "mesh": {"shards": 3}},
     "experts": {"workload": DECODER | {"experts": 3, "active_experts": 1}},
     "byte_gpt": {"workload": {"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "context": 4, "batch": 1}},

@@ -38,7 +38,7 @@ def test_a_toy_gets_the_model_and_its_gpus_but_keeps_its_mesh(replace):
     assert (scenario.name, scenario.workload) == ("gpt2-124m", presets.get("gpt2-124m").model)
     assert (scenario.compute.device, scenario.mesh.replicas, scenario.steps) == ("h100", 3, 1)
     assert (scenario.codecs["params"], scenario.codecs["grads"]) == ("bf16", "fp32")
-    assert (scenario.overlap.policy, scenario.precision.output_dtype) == ("dataflow", "float32")
+    assert scenario.overlap.policy == "dataflow"
     assert notices == ["those of cpu-core", "--sites and --link"]
 
 

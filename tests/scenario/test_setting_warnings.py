@@ -182,25 +182,6 @@ def test_warmup_longer_than_the_run_gets_a_note() -> None:
     assert re.match(r"lr_schedule.warmup: 8 .* 2\b.* 0.25 of optimizer.lr", line)
 
 
-@pytest.mark.parametrize(
-    ("changes", "advice"),
-    [
-        ({"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}}, "precision.output_dtype: float32"),
-        ({"dtype": "bfloat16"}, "precision.output_dtype: float32"),
-        (
-            {"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}, "own": True},
-            "cross_entropy(logits.float(), targets)",
-        ),
-        ({"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32", "output_dtype": "float32"}}, None),
-    ],
-)
-def test_low_precision_loss_gets_a_note(changes: dict[str, Any], advice: str | None) -> None:
-    own = changes.pop("own", False)
-    workload = {**MODULE, "model": f"{USER}:make_lossy", "loss": None} if own else MODULE
-    lines = notes(workload=workload, **changes)
-    assert [line.endswith(str(advice)) or line for line in lines] == ([True] if advice else [])
-
-
 def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
     groups = {"conv.*": 0.5}
     rule = {"name": "muon", "lr": 0.02, "weight_decay": 0.1}

@@ -319,8 +319,8 @@ def test_a_bfloat16_run_holds_and_sends_bfloat16(engine: str) -> None:
 
 POLICIES = [
     {"param_dtype": "bfloat16"},
-    {"param_dtype": "bfloat16", "reduce_dtype": "float32"},
-    {"param_dtype": "bfloat16", "reduce_dtype": "float32", "output_dtype": "float32"},
+    {"param_dtype": "bfloat16", "reduce_dtype": "bfloat16"},
+    {"param_dtype": "bfloat16", "output_dtype": "unchanged"},
 ]
 
 

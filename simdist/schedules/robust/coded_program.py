@@ -182,6 +182,7 @@ class CodedProgram(ServerProgram):
             model = model._replace(params=layout.stack(local))
         model = model._replace(buffers={name: buffers[name] for name in model.buffers})
         model, report = await replica.apply_gradients(alone, model, gradients, step)
+        report.pop("loss_scale", None)  # the workers find their own
         return state._replace(model=model), report
 
     # -- coded workers ------------------------------------------------------------------------------------------------
