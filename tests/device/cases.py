@@ -114,7 +114,7 @@ METHODS = {
         "clip_grad_norm": 0.1,
         "evaluation": {"every": 1, "ema": 0.9},
     },
-    "mixed precision": {"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}},
+    "mixed precision": {"precision": {"param_dtype": "bfloat16"}},
 }
 
 

@@ -39,7 +39,6 @@ def test_planned_bytes_equal_dtensors(launched, shards, sequence_parallel, check
         "optimizer": {"name": "sgd", "lr": 0.1},
         "activation_checkpointing": checkpointing,
         "wire": {"params": "bf16", "grads": "fp32"} if shards > 1 else {},
-        "precision": {"output_dtype": "float32"},
         "network": {"collectives": "ring"},
     }
     planned = pd.DataFrame(plan(Scenario.from_dict(scenario)).ledger.columns())

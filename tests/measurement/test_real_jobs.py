@@ -56,7 +56,7 @@ def test_one_rank_has_the_simulated_losses_and_its_profile_as_the_prediction(cal
         "[bold]": {"accumulate": 2},
         "teacher": {"workload": {"name": "teacher"}},
         "module": {"workload": jobs.MODULE},
-        "cast": {"workload": jobs.MODULE, "precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}},
+        "cast": {"workload": jobs.MODULE, "precision": {"param_dtype": "bfloat16"}},
     }
     status, printed, message = call("measure", write_sweep(methods), "--periods", 1, "--trust")
     assert status == 0, message

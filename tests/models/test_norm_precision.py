@@ -56,7 +56,7 @@ def train(chosen):
 def test_mixed_precision_is_close_to_full_and_keeps_buffer_dtypes(model, dtype, param_dtype):
     workload = ModuleWorkload(model=model, loss="torch.nn.functional:cross_entropy", dataset=make_data, batch=4)
     common = {"workload": workload, "dtype": dtype, "optimizer": {"name": "sgd", "lr": 0.05}, "steps": 2}
-    mixed = scenario((1, 2), precision={"param_dtype": param_dtype}, **common)
+    mixed = scenario((1, 2), precision={"param_dtype": param_dtype, "loss_scale": 256}, **common)
     (found, report), (expected, exact) = train(mixed), train(scenario((1, 2), **common))
     torch.testing.assert_close(found, expected, rtol=0, atol=0.01)
     assert report["val_loss"] == pytest.approx(exact["val_loss"], rel=0.03)

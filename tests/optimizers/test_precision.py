@@ -18,7 +18,11 @@ PRECISIONS = {
     "float32": {},
     "bfloat16": {"dtype": "bfloat16"},
     **{key: {"optimizer": {key: "bfloat16"}} for key in ("state_dtype", "ns_dtype")},
-    **{f"mixed {name}": {"precision": {"param_dtype": dtype, "reduce_dtype": dtype}} for name, dtype in HALVES.items()},
+    # without loss scaling, which would skip the first of a few steps
+    **{
+        f"mixed {name}": {"precision": {"param_dtype": dtype, "reduce_dtype": dtype, "loss_scale": None}}
+        for name, dtype in HALVES.items()
+    },
     **{f"{key} {name}": {"wire": {key: name}} for key in WIRES for name in HALVES},
 }
 ORTH_DION = {

@@ -34,7 +34,6 @@ BASE = Scenario.from_dict(
         },
         "optimizer": {"name": "adamw", "lr": 1e-3},
         "wire": {"params": "bf16"},
-        "precision": {"output_dtype": "float32"},
         "network": {"bandwidth": "8Mbit/s", "latency": 0, "collectives": "ring"},
         "compute": {"device": "custom", "peak_flops": 1e9, "mfu": 1.0, "codec": "free"},
         "overlap": "none",
@@ -79,7 +78,7 @@ def test_bytes_equal_the_closed_form(sequence_parallel, checkpointing, recompute
         ("tensor_backward", "tensor"): 2 * share * ((4 + recomputed) * DEPTH + 2) * STREAM,
     }
     if sequence_parallel:
-        expected["grad_reduce", "tensor"] = 2 * share * (2 * DEPTH + 1) * WIDTH * 2
+        expected["grad_reduce", "tensor"] = 2 * share * (2 * DEPTH + 1) * WIDTH * 4
     assert planned.sent == expected
     assert planned.split["exposed_comm_seconds"] == pytest.approx(sum(expected.values()) / 1e6)
 
@@ -112,7 +111,7 @@ def test_muon_orthogonalizes_each_whole_matrix_once_in_a_replica():
 @pytest.mark.slow
 def test_query_and_key_norms_sum_their_gradients_without_sequence_parallelism():
     planned = make_plan(2, workload__qk_norm=True, workload__head_dim=6, mesh__sequence_parallel=False)
-    assert planned.sent["grad_reduce", "tensor"] == DEPTH * 2 * 6 * 2
+    assert planned.sent["grad_reduce", "tensor"] == DEPTH * 2 * 6 * 4
 
 
 def test_workers_divide_the_flops_and_the_memory():

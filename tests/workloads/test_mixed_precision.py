@@ -1,6 +1,7 @@
 """Models in 16 bits: the dtype of the loss, the casts of units' inputs, and the dtypes in which matmuls are timed."""
 
-from collections import Counter
+from collections import Counter, namedtuple
+from dataclasses import make_dataclass
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.workloads.module_adapter.input_casts import InputCast
 from tests.workloads.precision_models import ATTENTION, BATCH, CONVOLUTION, LINEAR
 
 FILE = Path(__file__).with_name("precision_models.py")
@@ -93,6 +95,14 @@ def test_units_get_their_inputs_in_the_compute_dtype():
     assert step(scenario).report["val_loss"] == pytest.approx(exact, rel=0.02)
     with pytest.raises(InputError, match=r"precision\.param_dtype: got 'bfloat16'"):
         step(override(scenario, {"precision.cast_forward_inputs": False}))
+
+
+def test_inputs_are_cast_within_containers():
+    tables, cache = make_dataclass("Tables", ["cos"]), [torch.ones(1, dtype=torch.int64)]
+    pair = namedtuple("pair", "x cache")(torch.ones(1), cache)
+    (first,), keywords = InputCast(torch.bfloat16)(None, (pair,), {"tables": [tables(torch.ones(1))]})
+    assert first.x.dtype == keywords["tables"][0].cos.dtype == torch.bfloat16
+    assert first.cache is cache
 
 
 @pytest.mark.slow

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.utils import _apply_to_tensors
 
 
 class InputCast:
@@ -29,18 +30,26 @@ class InputCast:
         return handles
 
     def __call__(self, unit: nn.Module, args: Any, kwargs: Any) -> Any:
-        has_cast = False
+        return None if self.dtype is None else self._cast((args, kwargs))
 
-        def cast(x: Tensor) -> Tensor:
-            nonlocal has_cast
-            if x.dtype == self.dtype or not x.is_floating_point():
-                return x
-            has_cast = True
-            return x.to(self.dtype)
-
-        inputs = None if self.dtype is None else _apply_to_tensors(cast, (args, kwargs))
-        # The result has copies of the containers, in which the caller would not see what the unit adds.
-        return inputs if has_cast else None
+    def _cast(self, value: Any) -> Any:
+        """Return ``value`` with its tensors cast. A container without any to cast stays the caller's own object."""
+        if isinstance(value, Tensor):
+            return value.to(self.dtype) if value.is_floating_point() else value
+        if is_dataclass(value) and not isinstance(value, type):
+            keys = [field.name for field in fields(value) if field.init]
+            items = [getattr(value, key) for key in keys]
+            cast = self._cast(items)
+            return value if cast is items else replace(value, **dict(zip(keys, cast, strict=True)))
+        if not isinstance(value, tuple | list | dict):
+            return value
+        items = list(value.values() if isinstance(value, dict) else value)
+        cast = [*map(self._cast, items)]
+        if all(map(operator.is_, cast, items)):
+            return value
+        if isinstance(value, dict):
+            return dict(zip(value, cast, strict=True))
+        return getattr(value, "_make", type(value))(cast)
 
 
 @contextmanager

@@ -335,7 +335,9 @@ class ModuleTask(Task):
         return widen_losses() if self.widens_loss else nullcontext()
 
     def trace_dtypes(self, dtype: torch.dtype) -> None:
-        if dtype == self._dtype and self.output_dtype is None:  # as in the passes that counted the FLOPs
+        # The passes that counted the FLOPs had the run's dtype, and did not widen the output for the loss.
+        widens_output = self.output_dtype is not None and (dtype.itemsize == 2 or self.list_matmul_dtypes())
+        if dtype == self._dtype and not widens_output:
             return
         key = dtype, self.output_dtype, self.widens_loss, self.casts_unit_inputs
         if key not in self._traced:
