@@ -31,6 +31,7 @@ from simdist.workloads.paging import Pager, make_placeholder
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, LayerStage, Stage
 from simdist.workloads.tensor_split import TensorSplit
+from simdist.workloads.wide_losses import widen_losses
 
 if TYPE_CHECKING:
     from simdist.workloads.data.index_sampler import IndexSampler
@@ -333,7 +334,11 @@ class Task(ABC):
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the training loss of a micro-batch and the updated buffers, without modifying the arguments."""
-        return self.loss(params, micro.data), buffers
+        with self._widen_losses():
+            return self.loss(params, micro.data), buffers
+
+    def _widen_losses(self) -> AbstractContextManager[None]:
+        return widen_losses() if self.widens_loss else nullcontext()
 
     @property
     def differentiate(self) -> ForwardBackwardFn | None:
@@ -382,6 +387,8 @@ class Task(ABC):
                 f"mesh.stages: got {len(starts) + 1} for a model that cannot be split; expected 1, or that "
                 f"{type(self).__name__} implements list_layers() or split_stages()"
             )
+        if self.widens_loss:
+            layers = [*layers[:-1], layers[-1]._replace(forward=widen_losses()(layers[-1].forward))]
         return [LayerStage(layers[first:end]) for first, end in zip((0, *starts), (*starts, None), strict=True)]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
@@ -399,13 +406,14 @@ class Task(ABC):
     def around(self, draw: RngKey) -> AbstractContextManager[object]:
         """Return a context manager to wrap one forward and backward pass, such as one that seeds the global RNGs.
 
-        ``draw`` holds the pass's step and micro-batch index, from which to derive a seed. The default does nothing.
+        ``draw`` holds the pass's step and micro-batch index, from which to derive a seed. The default seeds nothing.
         """
-        return nullcontext()
+        return self._widen_losses()
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch as a scalar."""
-        return self.loss(params, batch)
+        with self._widen_losses():
+            return self.loss(params, batch)
 
     def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
         """Return the (sum, count) of each validation metric over ``batches``, by name; by default only the loss."""

@@ -57,6 +57,7 @@ def test_one_rank_has_the_simulated_losses_and_its_profile_as_the_prediction(cal
         "teacher": {"workload": {"name": "teacher"}},
         "module": {"workload": jobs.MODULE},
         "cast": {"workload": jobs.MODULE, "precision": {"param_dtype": "bfloat16"}},
+        "scaled": {"workload": jobs.MODULE, "precision": {"param_dtype": "float16", "loss_scale": 2.0**19}},
     }
     status, printed, message = call("measure", write_sweep(methods), "--periods", 1, "--trust")
     assert status == 0, message

@@ -13,6 +13,7 @@ from simdist.compute_types import DtypeFlops, PassOperators
 from simdist.errors import InputError
 from simdist.parallelism.dtype_split import PassPart, split_by_dtype
 from simdist.planner.core import plan
+from simdist.program.objective import MicroBatch, RngKey
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
@@ -74,6 +75,19 @@ def test_losses_are_float32_unless_the_output_is_unchanged(name, changes):
     assert list_rounded(None) == [False, False]
     assert list_rounded("unchanged")[0]
     assert torch.nn.functional.mse_loss(*torch.ones(2, 1, dtype=torch.bfloat16)).dtype == torch.bfloat16
+
+
+def test_a_task_that_ignores_the_output_dtype_gets_a_float32_loss():
+    task = build_task(make_scenario(WORKLOADS["decoder"], BFLOAT16))
+    task.output_dtype = None
+    params, micro = (
+        {name: x.bfloat16() for name, x in task.initial().items()},
+        MicroBatch(task.batch(0, 1), RngKey(0, 1)),
+    )
+    first, last = task.split_stages([1])
+    (staged,) = last.run(params, {}, first.run(params, {}, (), micro, ()).outputs, micro, ()).outputs
+    losses = task.forward(params, {}, micro)[0], task.judge(params, {}, micro.data), staged
+    assert {loss.dtype for loss in losses} == {torch.float32}
 
 
 @pytest.mark.parametrize(("name", "is_noted"), [("Plain", False), ("OwnLoss", False), ("WrittenLoss", True)])

@@ -45,7 +45,7 @@ class InputCast:
             return value
         items = list(value.values() if isinstance(value, dict) else value)
         cast = [*map(self._cast, items)]
-        if all(map(operator.is_, cast, items)):
+        if all(map(operator.is_, cast, items, strict=True)):
             return value
         if isinstance(value, dict):
             return dict(zip(value, cast, strict=True))

@@ -36,7 +36,6 @@ from simdist.workloads.module_adapter.param_roles import infer_layouts, unfreeze
 from simdist.workloads.module_adapter.shape_copy import trace_shapes
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
-from simdist.workloads.module_adapter.wide_losses import widen_losses
 from simdist.workloads.stages import Stage, StagePass
 from simdist.workloads.user_objects.module_isolation import Loan, open_loan, return_objects
 from simdist.workloads.user_objects.object_graph import CACHED_FUNCTION, ObjectGraph
@@ -179,7 +178,7 @@ class ModuleShapesTask(Task):
             return torch.stack([dummy_loss(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
 
         self._loan.activate()
-        with widen_losses() if self.widens_loss else nullcontext():
+        with self._widen_losses():
             return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
 
     def _assumed_loss(self, scores: Tensor) -> Tensor:

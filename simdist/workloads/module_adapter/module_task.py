@@ -53,12 +53,12 @@ from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding, run_backward
-from simdist.workloads.module_adapter.wide_losses import widen, widen_losses
 from simdist.workloads.paging import BUILT_WHOLE, Pager, make_placeholder
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
 from simdist.workloads.user_objects.module_isolation import Loan
+from simdist.workloads.wide_losses import widen
 from simdist.workloads.workload import Footprint, ParamSpec, Scores, Task
 
 #: The initial parameters of smaller models stay in memory.
@@ -330,9 +330,6 @@ class ModuleTask(Task):
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
         with seed_global_rngs(key, watched=watched) as drawing, support_meta_device(self._device), self._widen_losses():
             yield drawing
-
-    def _widen_losses(self) -> AbstractContextManager[None]:
-        return widen_losses() if self.widens_loss else nullcontext()
 
     def trace_dtypes(self, dtype: torch.dtype) -> None:
         # The passes that counted the FLOPs had the run's dtype, and did not widen the output for the loss.

@@ -1,4 +1,4 @@
-"""PyTorch's loss functions in float32 on 16-bit inputs, as under autocast, for a module that computes its own loss."""
+"""PyTorch's loss functions in float32 on 16-bit inputs, as under autocast, for a model that computes its own loss."""
 
 from __future__ import annotations
 
