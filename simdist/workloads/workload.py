@@ -17,7 +17,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, PassOperators, RecomputeFractions
+from simdist.compute_types import (
+    FULL_RECOMPUTE,
+    Checkpointing,
+    GradientReadiness,
+    MatmulDtype,
+    PassOperators,
+    RecomputeFractions,
+)
 from simdist.errors import InputError
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
@@ -273,7 +280,7 @@ class Task(ABC):
     def trace_dtypes(self, dtype: torch.dtype) -> None:  # noqa: B027 (most tasks compute in one dtype)
         """Set the ``dtypes`` of :attr:`stretches` to those in which the matmuls run if the parameters are ``dtype``."""
 
-    def list_matmul_dtypes(self) -> set[str]:
+    def list_matmul_dtypes(self) -> set[MatmulDtype]:
         """Return the dtypes other than the parameters' in which matmuls run, as under ``torch.autocast``."""
         return {one.dtype for segment in self.stretches or () for one in segment.dtypes} - {""}
 
