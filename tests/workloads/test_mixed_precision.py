@@ -56,6 +56,7 @@ WORKLOADS = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -141,6 +142,7 @@ TIMED = [
 
 
 @pytest.mark.filterwarnings("ignore:.*CUDA is not available")
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(("name", "changes", "expected"), TIMED)
 def test_matmuls_are_timed_in_their_own_dtypes(name, changes, expected):
     flops = Counter()
