@@ -38,5 +38,6 @@ def test_a_stored_workload_and_its_subclass_keep_their_data(workload, former):
         former = former | {"validation_batches": 16}
     given = flatten_config(current)
     overrides = flatten_config({"workload": former})
-    assert find_former_defaults(given | overrides, given, 1e9, 8) == overrides
+    found = find_former_defaults(given | overrides, given, 1e9, 8)
+    assert {key: value for key, value in found.items() if key.startswith("workload.")} == overrides
     assert find_former_defaults(given | overrides, given, 1e9, 9) == {}

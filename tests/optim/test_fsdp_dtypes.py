@@ -27,10 +27,11 @@ class Collective:
         self.dtype = input_tensor.dtype
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def mesh():
+    """One mesh with a name of its own, since DTensor's caches confuse equal meshes of different process groups."""
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
-    yield init_device_mesh("cpu", (2,))
+    yield init_device_mesh("cpu", (2,), mesh_dim_names=(__name__,))
     dist.destroy_process_group()
 
 
