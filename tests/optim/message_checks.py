@@ -52,6 +52,7 @@ def list_catalog():
 
 def make_scenario(method, replicas):
     workload = {"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH}
+    workload["sampling"] = "replacement"  # as the ranks' loop draws
     workload["units"] = []  # without overlap, a scenario waits for each unit's gradients in turn
     # A step lasts as many seconds as it has rounds of messages.
     network = {"topology": "sites", "site_size": 1, "bandwidth": "100Gbit/s", "latency": "1s", "window": None}

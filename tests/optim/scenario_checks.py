@@ -61,7 +61,14 @@ def make_scenario(name, shards):
     return simdist.Scenario(
         steps=STEPS,
         dtype="float64",
-        workload={"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH},
+        workload={
+            "name": "module",
+            "model": make_model,
+            "loss": compute_loss,
+            "dataset": make_data,
+            "batch": BATCH,
+            "sampling": "replacement",  # as the ranks' loop draws
+        },
         mesh={"replicas": 2, "shards": shards},
         lr_schedule={"warmup": 2, "shape": "cosine"},
         **METHODS[name],

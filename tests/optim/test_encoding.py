@@ -34,6 +34,7 @@ def test_losses_and_bytes_match_the_scenario_across_a_checkpoint(ranks, name, sh
             "loss": example.compute_loss,
             "dataset": make_data,
             "batch": 4,
+            "sampling": "replacement",  # as the ranks' loop draws
         },
         mesh={"replicas": 4 // shards, "shards": shards},
         wire=options.pop("wire", {}),

@@ -48,6 +48,7 @@ _COUNTING = Lock()
 
 def make_scenario(method, make_model, shards):
     workload = {"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH}
+    workload["sampling"] = "replacement"  # as the ranks' loop draws
     mesh = {"replicas": 2, "shards": shards}
     return simdist.Scenario(steps=STEPS, workload=workload, mesh=mesh, **METHODS[method])
 

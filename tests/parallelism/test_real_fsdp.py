@@ -73,6 +73,7 @@ def scenario(
                 "loss": f"{FILE}:loss",
                 "dataset": f"{FILE}:make_data",
                 "batch": 4,
+                "sampling": "replacement",  # as the ranks' loop draws
                 "units": cut.units,
             },
             "mesh": {"replicas": mesh[0], "shards": mesh[1], "reshard_after_forward": reshard},

@@ -203,6 +203,7 @@ def test_a_pipe_is_no_scenario(call: Call, tmp_path: Path, suffix: str) -> None:
 @pytest.mark.parametrize("reader", READERS[:-1])
 def test_files_larger_than_the_memory_are_not_read(call: Call, scenario: str, tmp_path: Path, reader: str) -> None:
     with (tmp_path / "large.yaml").open("wb") as file:
+        file.write(b"text " * (1 << 19))  # the start decides whether a corpus is text
         file.truncate(1 << 42)  # a hole: it takes no room on the disk
     answer = call("check", scenario, f"--set={reader.format(tmp_path / 'large.yaml')}")
     (tmp_path / "large.yaml").unlink()  # pytest keeps its folders, and who copies them would write terabytes
