@@ -33,6 +33,7 @@ from simdist.machine.gc_control import disable_full_gc
 from simdist.program import Axis, MeshShape, Worker
 from simdist.program.offers import UnitChoice
 from simdist.program.program import Donation, Program
+from simdist.program.rank_collapse import RANK_LOSS
 from simdist.program.requests import Collective, Request, Wave
 from simdist.program.state_serialization import find_device, from_plain, iter_tensors, to_plain
 from simdist.program.transfer_labels import DIAGNOSTIC, cached_label
@@ -318,7 +319,7 @@ class LockstepBlock:
         self.completed = step
         self._donation = Donation()
         reports = [{key: to_python_scalar(value) for key, value in report.items()} for _, report in results]
-        observations = [{k: to_python_scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
+        observations = read_observations(self.workers[0])
         return StepOutcome(step, ops, dict.fromkeys(reports[0]) | average_metrics(reports), observations, reports)
 
     def save(self, workers: range) -> bytes:
@@ -421,6 +422,17 @@ class LockstepBlock:
 
 def _drop_values(x: Tensor) -> Tensor:
     return x.new_empty((0,) * x.ndim)
+
+
+def read_observations(worker: Worker) -> list[dict[str, Any]]:
+    """Return the rows that ``worker`` has observed, with Python numbers. This makes a GPU synchronize."""
+    rows = []
+    for row in worker.observations:
+        if RANK_LOSS in row:
+            rows += [row | report for report in row[RANK_LOSS].read()]
+        else:
+            rows.append({name: to_python_scalar(value) for name, value in row.items()})
+    return rows
 
 
 def to_python_scalar(value: Any) -> Any:

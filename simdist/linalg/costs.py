@@ -2,9 +2,8 @@
 
 FLOP counts of decompositions come from :mod:`simdist.linalg.flops`.
 
-Launch counts are fitted to cuSOLVER timings for small matrices at 4 us per launch (docs/costs.md). QR takes 8 launches
-plus 1.5 per column, Cholesky one per four columns, and SVD 12 per column. QR and SVD are launched once per matrix
-(pytorch/pytorch#143281); matmuls and Cholesky once per batch.
+Launch counts are fitted to cuSOLVER's times at 4 us per launch (docs/costs.md). QR takes 8 launches plus 1.5 per
+column, and SVD 12 per column, for each matrix (pytorch/pytorch#143281). Matmuls and Cholesky run once per batch.
 """
 
 from __future__ import annotations
@@ -93,23 +92,27 @@ def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
 
 def cholesky_cost(n: int, matrices: float = 1) -> Cost:
     """Return the compute cost of ``matrices`` Cholesky factorizations of size n x n, at n^3 / 3 FLOPs each."""
-    return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", math.ceil(n / 4))
+    # A single matrix has a faster kernel than a batch.
+    kernels = math.ceil(n / 4 + n**2 / 6000 if matrices > 1 else 6 + n / 11)
+    return Cost(matrices * count_cholesky(n), matrices * 2 * n**2, "factorisation", kernels)
 
 
 def triangular_solve_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
     """Return the compute cost of ``matrices`` solves ``X @ inv(R)``, for X ``[rows, columns]`` and triangular R."""
-    return Cost(
-        matrices * count_triangular_solve(columns, rows), matrices * (2 * rows * columns + columns**2), "solves"
-    )
+    # torch solves a few matrices one by one. Its batched kernel takes about as long as six of them.
+    kernels = min(math.ceil(matrices), 6) * math.ceil(columns / 12)
+    flops = matrices * count_triangular_solve(columns, rows)
+    return Cost(flops, matrices * (2 * rows * columns + columns**2), "solves", kernels)
 
 
 def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int = 1) -> tuple[Cost, ...]:
     """Return the compute costs of Cholesky QR on ``matrices`` matrices ``[rows, columns]``, repeated ``passes`` times.
 
-    Each pass has three entries: the Gram matrix, its Cholesky factorization and a triangular solve.
+    Each pass has four entries: the Gram matrix, its Cholesky factor, the factor's inverse, and the product with that.
     """
     gram = Cost(matrices * 2.0 * rows * columns**2, matrices * (rows * columns + columns**2))
-    return (gram, cholesky_cost(columns, matrices), triangular_solve_cost(rows, columns, matrices)) * passes
+    inverse = triangular_solve_cost(columns, columns, matrices)
+    return (gram, cholesky_cost(columns, matrices), inverse, matmul_cost(rows, columns, columns, matrices)) * passes
 
 
 def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:

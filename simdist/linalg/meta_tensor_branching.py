@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeAlias
-
 from torch import Tensor
-
-#: The signature of :func:`decide` for a bool. A substitute may return ``planned`` to avoid a device synchronization.
-Decide: TypeAlias = Callable[[Tensor, bool], bool]
 
 
 def decide[T: (bool, int)](x: Tensor, planned: T) -> T:

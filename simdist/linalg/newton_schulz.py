@@ -10,6 +10,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from simdist.linalg.fused_products import add_product
+
 CoefficientSet = Literal["jordan", "microsoft", "polar_express"]
 
 
@@ -76,16 +78,19 @@ def newton_schulz(
 ) -> Tensor:
     """Return an approximate polar factor of each matrix ``[..., m, n]``, in the dtype of ``x``.
 
-    Tall matrices are transposed so that the iteration uses the smaller Gram matrix. The iteration runs in ``dtype``
-    (default: that of ``x``). The resulting singular values are only close to one; how close depends on the
-    coefficients. Zero matrices stay zero.
+    The iteration uses the smaller Gram matrix, and runs in ``dtype`` (default: that of ``x``). The resulting singular
+    values are only close to one; how close depends on the coefficients. Zero matrices stay zero.
     """
     table = COEFFICIENTS[coefficients]
-    tall = x.shape[-2] > x.shape[-1]
-    y = x / (table.margin * frobenius_norm(x) + table.eps)
-    y = (y.mT if tall else y).to(dtype or x.dtype)
+    # Dividing by the largest entry first keeps the squares in range.
+    largest = torch.maximum(x.amax((-2, -1), keepdim=True), -x.amin((-2, -1), keepdim=True))
+    largest = torch.where(largest > 0, largest, 1.0)
+    y = torch.div(x, largest, out=torch.empty_like(x, dtype=dtype))
+    norm = torch.linalg.vector_norm(y, dim=(-2, -1), keepdim=True, dtype=torch.promote_types(y.dtype, torch.float32))
+    y = y.div_((table.margin * norm.clamp_min(1) + table.eps / largest.to(norm.dtype)).to(y.dtype))
+    is_tall = x.shape[-2] > x.shape[-1]
     for a, b, c in table.take(steps):
-        gram = y @ y.mT
-        polynomial = (gram @ gram).mul_(c).add_(b * gram)
-        y = (a * y).add_(polynomial @ y)
-    return (y.mT if tall else y).to(x.dtype)
+        gram = y.mT @ y if is_tall else y @ y.mT
+        polynomial = add_product(gram, gram, gram, b, c)
+        y = add_product(y, y, polynomial, a, 1.0) if is_tall else add_product(y, polynomial, y, a, 1.0)
+    return y.to(x.dtype)

@@ -23,7 +23,7 @@ from simdist.optim.encoding import Encoding
 from simdist.optim.ordered_runs import OrderedRun, wait_for_issuing
 from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.process_groups import ProcessGroups
-from simdist.optim.step_program import StepProgram, read_wrong_guesses
+from simdist.optim.step_program import StepProgram
 
 #: Overlap is disabled once at least this many steps, and this fraction of all steps, had to be recomputed.
 _MAX_REPEATS = 2
@@ -136,16 +136,12 @@ class BackwardOverlap:
             wait_for_issuing()
         is_current = not votes.finish()
         self._stacks = []
-        programs = [one.program for one in self._started] if is_current else []
         for index in range(len(self._started)):
             program, ordered, _, _ = self._started.pop(0)
             ordered.finish()
             self._exchanges[index] = ordered.run.exchanges
             if is_current:
                 program.commit()
-        wrong_guesses = read_wrong_guesses(programs)
-        for program in programs:
-            program.finalize(wrong_guesses, self._groups.by_axis)
         self._steps += 1
         if not is_current:
             self._record_recomputation()

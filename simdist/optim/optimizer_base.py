@@ -38,11 +38,12 @@ from simdist.optim.role_check import accept_roles, cancel_role_check, schedule_r
 from simdist.optim.roles import ROLES, name_parameters
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.stack_update import StackUpdate
-from simdist.optim.step_program import StepProgram, read_wrong_guesses
+from simdist.optim.step_program import StepProgram
 from simdist.optim.wrapper_control import WrapperControl
 from simdist.optim.wrapper_search import end_searches, start_search
 from simdist.optim.wrappers import check_not_replaced, find_calling_scaler, is_called_from, run_unwrapped
 from simdist.optimizers import Rule
+from simdist.optimizers.device_kernels import run_gpu_kernels
 from simdist.program import together
 from simdist.program.transfer_labels import ExchangeOptions
 from simdist.storage.migration.steps import upgrade_pickle
@@ -323,7 +324,6 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             program.run_sequentially(grads, self._process_groups.by_axis, self._clipping)
         else:
             program.start_exchanges(grads, self._process_groups.by_axis).finish()
-        program.finalize(read_wrong_guesses([program]), self._process_groups.by_axis)
         self._commit(program.encoding)
 
     @contextmanager
@@ -373,6 +373,9 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         lr = float(group["lr"]) * (chosen.lr / rule.lr)
         # A rule that wraps a torch optimizer applies ``maximize`` itself.
         maximize = bool(group.get("maximize")) and not hasattr(rule, "maximize")
+        first = next(iter(stack.params.values()))
+        if first.is_cuda and first.dtype != torch.float64:
+            chosen = run_gpu_kernels(chosen)
         return UpdateSettings(chosen, lr, float(group["weight_decay"]), maximize)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:

@@ -64,13 +64,10 @@ class ParamStack:
         state: The optimizer state of all the parameters, batched along dimension 0.
         bucket: The index of the stack's gradient bucket. As in DDP, buckets communicate in turn during backward.
         is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
-        took_usual_branches: Whether the last step's numerical checks, as for Cholesky success, went as expected. If so,
-            the next step assumes the same results instead of waiting for the GPU.
     """
 
     bucket = 0
     is_exported = False
-    took_usual_branches = True
 
     def __init__(self, assignment: Assignment, params: Mapping[str, Tensor], group: int, worker: Worker) -> None:
         self.assignment = assignment
@@ -108,7 +105,8 @@ class ParamStack:
 
     def to_shard(self, x: Tensor) -> Tensor:
         """Return this rank's shard of a parameter or gradient, zero-padded along dimension 0 to the common length."""
-        return pad_rows(to_local(x).reshape(-1, *self.assignment.shape[1:]), self.rows)
+        local, shape = to_local(x), (self.rows, *self.assignment.shape[1:])
+        return local if local.shape == shape else pad_rows(local.reshape(-1, *shape[1:]), self.rows)
 
     def stack_params(self) -> Tensor:
         """Return a copy of this rank's shards of the same-shaped parameters, batched along dimension 0."""

@@ -7,7 +7,6 @@ import warnings
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -32,7 +31,6 @@ from simdist.optim.process_groups import Replicas
 from simdist.optim.scheduler import UpdateScheduler
 from simdist.optim.streaming_updates import StreamingOptimizer
 from simdist.optim.uncarried_settings import check_supported, list_uncarried_settings
-from simdist.optimizers.device_kernels import run_gpu_kernels
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism import Compressions
 from simdist.parallelism.job import Job
@@ -65,8 +63,7 @@ def build_optimizer(
     step after each round of local steps. Step the scheduler after each ``step()``, and do not clip again. The optimizer
     has the methods of :class:`OrthDion`. Evaluate and save the model within ``optimizer.average_replicas()``.
 
-    By default, the job takes and prints the number of buckets that a plan of the scenario takes. On GPUs, it runs the
-    kernels that the plan times for ``optimizer.ns_dtype`` and ``left_factor``.
+    By default, the job takes and prints the number of buckets that a plan of the scenario takes.
 
     Examples:
         >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
@@ -117,8 +114,6 @@ def build_optimizer(
     if choice and not (dist.is_initialized() and dist.get_rank()):
         print_notice(choice)
     job = _describe_job(scenario)
-    if any(param.is_cuda for param in model.parameters()):
-        job = replace(job, rule=run_gpu_kernels(job.rule))
     options = {
         "replicas": model if replicas is None else replicas,
         "roles": getattr(scenario.workload, "roles", None) if roles is None else roles,

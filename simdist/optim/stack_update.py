@@ -17,20 +17,11 @@ from simdist.optimizers.param_groups import replace_rule, restore_unused_params
 from simdist.program.state_serialization import iter_tensors
 
 
-def runs_asynchronously(x: Tensor) -> bool:
-    """Return whether reading a value of ``x`` would make the host wait for a device."""
-    return not (x.is_cpu or x.is_meta)
-
-
 class StackUpdate:
     """One optimizer step for a stack of same-shaped parameters, of which only those in ``used`` have a gradient.
 
     If ``is_early``, the step starts during backward and may be abandoned, so nothing is written before :meth:`commit`.
     If ``is_in_place``, the update is computed without reading the weights, and :meth:`commit` applies it in place.
-
-    To avoid GPU syncs, the step guesses the results of numerical checks, such as whether a matrix is well conditioned.
-    ``wrong_guesses`` has one boolean tensor per guess, true if the guess was wrong. After any guess, right or wrong,
-    the caller must call :meth:`finalize`. That method corrects the update if needed and then commits the update.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -45,7 +36,6 @@ class StackUpdate:
         self._versions = [tensor._version for tensor in iter_tensors(self._state)]
         self._pending: PendingStep | None = None
         self._result: tuple[Tensor, Any] | None = None
-        self.wrong_guesses: list[Tensor] = []
 
     def is_current(self, settings: UpdateSettings) -> bool:
         """Return whether this optimizer update, which started during backward, is still valid.
@@ -58,8 +48,7 @@ class StackUpdate:
     async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
         """Compute the update from this rank's gradient shards, and normally apply it at once.
 
-        An update that starts during backward may be abandoned, so :meth:`commit` applies it later. To avoid a GPU sync,
-        an update may assume a result such as Cholesky success. :meth:`finalize` then corrects and applies that update.
+        An update that starts during backward may be abandoned, so :meth:`commit` applies it later.
         """
         stack = self.stack
         a = self._assignment
@@ -68,8 +57,7 @@ class StackUpdate:
             if not self._is_early:
                 stack.detach_state()
             batches = [self._to_entries(self._read_gradient(grads, param)) for param in stack.params.values()]
-            guess = self._guess_branch if runs_asynchronously(batches[0]) else None
-            self._pending = await a.rule.begin_in_place(a.stack, batches, stack.state, worker, self._is_early, guess)
+            self._pending = await a.rule.begin_in_place(a.stack, batches, stack.state, worker, self._is_early)
         else:
             before = stack.stack_params(), stack.state
             grad = a.joined({name: self._read_gradient(grads, param) for name, param in stack.params.items()})
@@ -81,39 +69,15 @@ class StackUpdate:
         if not self._is_early:
             self.commit()
 
-    def _guess_branch(self, condition: Tensor, usual: bool) -> bool:
-        self.wrong_guesses.append(condition != usual)
-        # The cause of a wrong guess, such as 16-bit statistics, tends to persist and would double the work of every
-        # step. So read the condition after a wrong guess.
-        return usual if self.stack.took_usual_branches else bool(condition)
-
-    async def finalize(self, guessed_wrong: bool) -> None:
-        """Apply the parameter update that :meth:`compute` left pending.
-
-        To avoid GPU syncs, :meth:`compute` may guess the results of numerical checks, such as that Cholesky succeeds.
-        Pass ``guessed_wrong=True`` if any guess was wrong. The update is then corrected first.
-        """
-        assert self._pending is not None
-        if guessed_wrong and self.stack.took_usual_branches:
-            self._pending = await self._pending.correct()
-        self.stack.took_usual_branches = not guessed_wrong
-        self.wrong_guesses = []
-        self.commit()
-
     def commit(self) -> None:
-        """Write the computed update to the parameters and the optimizer state.
-
-        If a check, such as Cholesky success, was deferred to avoid a GPU sync, :meth:`finalize` writes instead.
-        """
-        if self.wrong_guesses:
-            return
+        """Write the computed update to the parameters and the optimizer state."""
         stack = self.stack
         if self._pending is not None:
             stack.detach_state()
-            for index, (name, param) in enumerate(stack.params.items()):
-                x = self._to_entries(stack.to_shard(param))
-                self._pending.apply(slice(index * len(x), (index + 1) * len(x)), x, stack.state, self._settings.lr)
-                stack.write_shard(name, x)
+            shards = [self._to_entries(stack.to_shard(param)) for param in stack.params.values()]
+            self._pending.apply(shards, stack.state, self._settings.lr)
+            for name, shard in zip(stack.params, shards, strict=True):
+                stack.write_shard(name, shard)
             stack.state = self._pending.finish(stack.state)
         elif self._result is not None:
             new, stack.state = self._result
@@ -126,9 +90,10 @@ class StackUpdate:
         self._result = None
 
     def _read_gradient(self, grads: Mapping[Tensor, Tensor], param: Tensor) -> Tensor:
-        grad = grads[param].to(self._dtype) if param in grads else torch.zeros_like(self.stack.to_shard(param))
+        grad = grads.get(param)
+        grad = torch.zeros_like(self.stack.to_shard(param)) if grad is None else grad.to(self._dtype)
         return -grad if self._settings.maximize else grad
 
     def _to_entries(self, shard: Tensor) -> Tensor:
-        """Reshape a parameter's shard into a batch: a matrix becomes ``[1, m, n]``, and experts ``[experts, m, n]``."""
-        return shard.flatten(0, -3) if self._assignment.whole else shard[None]
+        """Return a parameter's shard, with the leading dimensions of a batch of matrices, such as experts, as one."""
+        return shard.flatten(0, -3) if self._assignment.whole else shard

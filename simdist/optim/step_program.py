@@ -54,15 +54,6 @@ class StepProgram(NamedTuple):
         for update in self.updates:
             update.commit()
 
-    def finalize(self, wrong_guesses: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
-        """Apply the parameter updates that guessed a result, such as Cholesky success, to avoid a GPU sync.
-
-        ``wrong_guesses`` maps each such update to whether a guess was wrong. An update with a wrong guess is recomputed
-        first, which may run collectives on the process groups ``groups``.
-        """
-        if programs := [update.finalize(wrong_guesses[update]) for update in self.updates if update in wrong_guesses]:
-            run_program(self._encode(together(*programs)), groups, self.factor_dtype)
-
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
         """Prepare this step so that it sends gradients and low-rank factors concurrently, and return a handle to it.
 
@@ -99,16 +90,3 @@ class StepProgram(NamedTuple):
         mean = await self.replicas.mean(torch.cat([x.flatten() for x in grads.values()]), wire="grads")
         parts = mean.split([x.numel() for x in grads.values()])
         return {param: part.view(x.shape) for (param, x), part in zip(grads.items(), parts, strict=True)}
-
-
-def read_wrong_guesses(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
-    """Return, for each pending parameter update in ``programs``, whether it assumed something that was false.
-
-    To avoid GPU syncs, an update may assume the usual result of a check, such as that a Cholesky factorization has
-    succeeded. This function reads all these checks in one sync, and omits the updates that have none.
-    """
-    updates = [update for program in programs for update in program.updates if update.wrong_guesses]
-    if not updates:
-        return {}
-    flags = [torch.stack(update.wrong_guesses).any() for update in updates]
-    return dict(zip(updates, torch.stack([x.to(flags[0].device) for x in flags]).tolist(), strict=True))

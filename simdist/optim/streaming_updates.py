@@ -23,7 +23,7 @@ from simdist.optim.ordered_runs import OrderedRun
 from simdist.optim.param_stack import to_local, wrap_shard
 from simdist.optim.rank_state import Entries, Origin
 from simdist.optim.roles import name_parameters
-from simdist.optim.step_program import StepProgram, read_wrong_guesses
+from simdist.optim.step_program import StepProgram
 from simdist.optimizers import Rule
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
 
@@ -116,7 +116,6 @@ class StreamingOptimizer(LocalUpdateOptimizer):
         program = transfer.program
         transfer.finish()
         program.commit()
-        program.finalize(read_wrong_guesses([program]), transfer.groups)
         stacks = [target.stack for target in program.targets]
         if program.encoding is not None:
             program.encoding.commit([anchor for stack in stacks for anchor in stack.params.values()])

@@ -80,7 +80,8 @@ class AdaDionV3(AdaptiveRankOptimizer):
         beta: mean fraction of the low-rank approximation that is removed from the residual.
         persistence_decay: decay rate of the moving average of each mode's persistence.
         sharpness: slope of the sigmoid that maps persistence to the removed fraction.
-        align_modes: match modes between steps by direction and sign; V3 matches them by index.
+        align_modes: match modes between steps by direction and sign; V3 matches them by index. That depends on the
+            signs of Householder QR, which ``left_factor: auto`` then selects.
         buffer_limit: rescale the residual R so that ``||R||_F <= buffer_limit * ||G||_F``; null disables the limit.
     """
 
@@ -104,6 +105,10 @@ class AdaDionV3(AdaptiveRankOptimizer):
     sharpness: PositiveFloat = 10.0
     align_modes: bool = False
     buffer_limit: PositiveFloat | None = 5.0
+
+    @property
+    def _depends_on_signs(self) -> bool:
+        return not self.align_modes or super()._depends_on_signs
 
     def select_for_shape(self, shape: tuple[int, ...]) -> Rule:
         small = len(shape) == 2 and self.rank is not None and min(shape) < self.rank
@@ -161,7 +166,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
             shares = torch.full_like(modes.persistence, self.beta)
         else:
             shares = compute_clear_fractions(modes.persistence, active, self.beta, self.sharpness)
-        along = seen.w if seen.cleared is None else seen.cleared
+        along = seen.cleared
         buffer = seen.accumulated - (along * shares.unsqueeze(-2).to(along.dtype)) @ seen.u.mT
         if self.buffer_limit is not None:
             buffer = await self._clip_buffer(self.buffer_limit, stack, worker, seen.gradient, buffer)

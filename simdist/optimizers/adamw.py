@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from simdist.linalg.blockwise import iter_blocks, map_blockwise
-from simdist.linalg.meta_tensor_branching import Decide
 from simdist.optimizers.adamw_kernel import can_compile, update_compiled
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.moments import AdamSettings, MomentOrder, bound_adam_mean, start_average
+from simdist.optimizers.stack import split_like
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat
@@ -102,9 +102,9 @@ class AdamWBase(Rule):
         return type(self).update is AdamWBase.update and state.mean.dtype == state.square.dtype == dtype
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
     ) -> _PendingMoments:
-        return _PendingMoments(self, stack, grads, self._compute_corrections(state.step + 1, state.mean.dtype))
+        return _PendingMoments(self, stack, grads)
 
     def _compute_corrections(self, step: Tensor, dtype: torch.dtype) -> list[Tensor]:
         """Return the bias corrections ``1 - beta^step`` of the first and second moment."""
@@ -155,14 +155,23 @@ class _PendingMoments(NamedTuple):
     rule: AdamWBase
     stack: Stack
     grads: Sequence[Tensor]
-    corrections: Sequence[Tensor]
 
-    async def correct(self) -> _PendingMoments:
-        return self
-
-    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
-        tensors = x, self.grads[entries.start // len(x)], state.mean[entries], state.square[entries]
-        self.rule._overwrite(self.stack, tensors, [one[entries] if one.ndim else one for one in self.corrections], lr)
+    def apply(self, shards: Sequence[Tensor], state: Any, lr: float) -> None:
+        rule, stack = self.rule, self.stack
+        step = (state.step + 1).expand(len(state.mean), *(1,) * (state.mean.ndim - 1))
+        lists = list(shards), list(self.grads), split_like(state.mean, shards), split_like(state.square, shards)
+        first = shards[0]
+        has_kernel = type(first) in (Tensor, nn.Parameter) and (first.is_cuda or first.is_cpu)
+        is_contiguous = all(x.is_contiguous() for x in (*shards, *self.grads, state.mean, state.square))
+        if has_kernel and is_contiguous and type(rule).decayed is Rule.decayed:
+            steps = step.flatten()[:: len(step) // len(shards)].to(first.device, torch.float32).unbind()
+            beta1, beta2 = rule.betas
+            settings: dict[str, Any] = {"beta1": beta1, "beta2": beta2, "weight_decay": rule._get_decay(stack)}
+            torch._fused_adamw_(*lists, [], steps, lr=lr, eps=rule.eps, amsgrad=False, maximize=False, **settings)
+            return
+        corrections = [split_like(one, shards) for one in rule._compute_corrections(step, state.mean.dtype)]
+        for *tensors, first_correction, second_correction in zip(*lists, *corrections, strict=True):
+            rule._overwrite(stack, tensors, [first_correction, second_correction], lr)
 
     def finish(self, state: Any) -> AdamWState:
         return AdamWState(state.mean, state.square, state.step + 1)

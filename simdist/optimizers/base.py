@@ -15,7 +15,6 @@ import torch
 from pydantic import AfterValidator, field_validator
 from torch import Tensor
 
-from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.upcast import upcast_to_float32
 from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
 from simdist.optimizers.stack import Stack as Stack
@@ -53,14 +52,11 @@ class StepInputs(NamedTuple):
 class PendingStep(Protocol):
     """An update of a stack that has sent all its messages, and has yet to change the parameters."""
 
-    async def correct(self) -> PendingStep:
-        """Return this step with all that depends on guessed branches computed again. Only shards may communicate."""
-
-    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
-        """Overwrite ``x``, which holds these entries of the stack, and possibly their part of ``state``."""
+    def apply(self, shards: Sequence[Tensor], state: Any, lr: float) -> None:
+        """Overwrite the parameters' ``shards``, which are shaped like their gradients, and possibly ``state``."""
 
     def finish(self, state: Any) -> Any:
-        """Return the new state, once all entries are applied. It may share tensors with ``state``."""
+        """Return the new state, after :meth:`apply`. It may share tensors with ``state``."""
 
 
 class Closure(Protocol):
@@ -239,8 +235,11 @@ class Rule(Settings, ABC):
         A 16-bit product would round back to ``x``, so it is float32. Subtract the update from it: simdist then rounds
         the result of :meth:`update` to the weights' dtype once, as a fused kernel does.
         """
-        decay = self.weight_decay if stack.decay is True else stack.decay
+        decay = self._get_decay(stack)
         return upcast_to_float32(x) * (1.0 - lr * decay) if decay > 0 else x
+
+    def _get_decay(self, stack: Stack) -> float:
+        return self.weight_decay if stack.decay is True else float(stack.decay)
 
     @abstractmethod
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
@@ -295,16 +294,14 @@ class Rule(Settings, ABC):
         return False
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
     ) -> PendingStep:
         """Run the communication of an optimizer step, and return an object that then updates the parameters in place.
 
         Args:
-            grads: One read-only gradient shard for each parameter in the group ``stack``, ``[k, rows, ...]``. k is 1
-                unless each parameter is itself a batch of k matrices, such as MoE experts.
+            grads: One read-only gradient shard for each parameter in the group ``stack``, ``[rows, ...]``. A parameter
+                that is itself a batch of k matrices, such as MoE experts, has ``[k, rows, columns]``.
             keeps_state: If True, do not modify ``state`` before the returned object's ``apply`` is called.
-            guess: Avoids a device sync in data-dependent code: write ``if guess(flag, likely_value)`` for
-                ``if flag.item()``. After a wrong guess, the caller calls ``correct`` on the returned object.
         """
         raise TypeError(f"{self.name} has no in-place step")
 

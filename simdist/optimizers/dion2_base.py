@@ -58,7 +58,7 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
         coefficients: set of Newton-Schulz coefficients, named after its source.
         ns_steps: number of Newton-Schulz iterations.
         ns_dtype: dtype of the Newton-Schulz iteration: ``bfloat16`` as in the reference implementation, or the ``same``
-            as the run's. ``auto`` computes in the run's dtype, and is timed in bfloat16 on a GPU.
+            as the run's. ``auto`` is as for ``muon``.
         symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, as for ``muon``. Affects
             time only.
         form: which workers run a matrix's orthogonalization: one ``owner``, or all after a ``gather`` (see

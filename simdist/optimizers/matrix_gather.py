@@ -22,7 +22,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, cast
 
 from torch import Tensor
-from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.linalg.zero_padding import pad_batch
@@ -132,7 +131,7 @@ async def scatter_results(
     """
     shards = worker.mesh.shards
     if form != "owner":
-        local: Tensor = shards.share(pad(whole, (0, 0, 0, shards.size * rows - whole.shape[-2])), dim=-2)
+        local: Tensor = shards.share(pad_batch(whole, -2, shards.size * rows), dim=-2)
         return local
     owners = connect_owners(stack, stack.count if stack else whole.shape[-3] * get_owner_axis(worker).size, worker)
     if shards.size > 1:

@@ -48,7 +48,8 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
         coefficients: set of Newton-Schulz coefficients, named after its source.
         ns_steps: number of Newton-Schulz iterations.
         ns_dtype: dtype of the Newton-Schulz iteration: ``bfloat16`` as in the reference implementations, or the
-            ``same`` as the run's. ``auto`` computes in the run's dtype, and is timed in bfloat16 on a GPU.
+            ``same`` as the run's. ``auto`` is bfloat16 on a GPU. A CPU that simulates one times it so, but computes
+            in the run's dtype.
         symmetric_kernels: simulate kernels that compute only half of each symmetric matmul, which covers two of the
             three matmuls per iteration (``use_triton`` in microsoft/dion, modded-nanogpt). Affects time only.
         form: which workers run a matrix's orthogonalization: one ``owner``, or all after a ``gather`` (see
@@ -91,9 +92,12 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
 
     def accumulate(self, momentum: Tensor, grad: Tensor) -> tuple[Tensor, Tensor]:
         """Return the new momentum and the direction to orthogonalize."""
-        new = grad if self.convention == "sum" else (1 - self.mu) * grad
-        momentum = self.mu * momentum + new
-        return momentum, new + self.mu * momentum if self.nesterov else momentum
+
+        def blend(momentum: Tensor) -> Tensor:
+            return grad.add(momentum, alpha=self.mu) if self.convention == "sum" else grad.lerp(momentum, self.mu)
+
+        momentum = blend(momentum)
+        return momentum, blend(momentum) if self.nesterov else momentum
 
     async def whole_update(self, stack: Stack, direction: Tensor, worker: Worker) -> Tensor:
         """Orthogonalize the full (unsharded) matrices and return this worker's rows of the result."""
@@ -131,7 +135,7 @@ class Muon(MuonBase):
     Bytes: Over F shards, ``2 (F-1)/F^2 m n`` elements with ``form: owner`` and ``(F-1)/F m n`` with ``gather``. Without
     shards, it sends nothing by default. With ``owner``, R replicas all-gather their results, ``(R-1)/R m n`` elements.
 
-    Deviations: Newton-Schulz computes in the run's dtype; the public implementations use ``ns_dtype: bfloat16``.
+    Deviations: On a CPU, Newton-Schulz computes in the run's dtype; the public implementations always use bfloat16.
 
     Checked against: ``torch.optim.Muon`` of torch 2.13 and 2.16 (``tests/optimizers/test_muon.py``) and
     pytorch_optimizer (``tests/optimizers/test_third_party_optimizers.py``).
@@ -177,10 +181,10 @@ class Muon(MuonBase):
         if self.returns == "params":
             directions = await assemble_matrices(self.form, direction, worker, rows=m, stack=stack)
             owned = select_owned(self.form, x, worker)
-            new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(directions, worker)
+            new = self.decayed(stack, owned, lr).sub(await self.orthogonalise(directions, worker), alpha=step)
             new = await scatter_results(
                 self.form, new.to(x.dtype), worker, rows=stack.rows, part="params", wire="params", stack=stack
             )
         else:
-            new = self.decayed(stack, x, lr) - step * await self.whole_update(stack, direction, worker)
+            new = self.decayed(stack, x, lr).sub(await self.whole_update(stack, direction, worker), alpha=step)
         return new, MuonState(momentum)

@@ -105,3 +105,9 @@ class Stack:
             stacked[index] = value
         stacked = stacked.reshape((1,) * (like.ndim - 3) + stacked.shape)
         return worker.dealt(stacked, -1 - first.ndim)
+
+
+def split_like(stacked: Tensor, shards: Sequence[Tensor]) -> list[Tensor]:
+    """Return a view of ``stacked`` for each of ``shards``, which are single entries or equally long runs of entries."""
+    views = stacked.unbind() if stacked.ndim > shards[0].ndim else stacked.split(len(shards[0]))
+    return list(views[: len(shards)])

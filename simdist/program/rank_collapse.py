@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -12,6 +12,24 @@ if TYPE_CHECKING:
 
 #: Marks an observation as a rank-collapse report, which is excluded from ``diagnostics.parquet``.
 RANK_LOSS = "_rank_loss"
+
+
+class RankCheck(NamedTuple):
+    """The ranks of a stack's updates, which stay on the device until the step ends; see :func:`report_rank_loss`."""
+
+    names: Sequence[str]
+    step: Tensor | int
+    kept: Tensor
+    rank: Tensor | int
+    nonzero: Tensor
+
+    def read(self) -> Iterator[dict[str, Any]]:
+        """Yield a report for each matrix whose update has under half the target rank."""
+        ranks = self.kept.new_full(self.kept.shape, self.rank) if isinstance(self.rank, int) else self.rank
+        kept, ranks, nonzero = (x.reshape(-1, x.shape[-1])[0].tolist() for x in (self.kept, ranks, self.nonzero))
+        for name, count, rank, has_gradient in zip(self.names, kept, ranks, nonzero, strict=False):
+            if has_gradient and 2 * count < rank:
+                yield {"matrix": name, "update": int(self.step), "kept": int(count), "rank": int(rank), RANK_LOSS: True}
 
 
 def report_rank_loss(
@@ -23,12 +41,5 @@ def report_rank_loss(
     tensors have the shape ``[..., matrices]``. Matrices beyond ``len(names)`` are padding. ``step`` counts optimizer
     updates. Nothing is communicated. Only worker 0 logs, so batching simulated workers does not change the log.
     """
-    if worker.index or kept.is_meta:
-        return
-    ranks = kept.new_full(kept.shape, rank) if isinstance(rank, int) else rank
-    kept, ranks, nonzero = (x.reshape(-1, x.shape[-1])[0, : len(names)] for x in (kept, ranks, nonzero))
-    # Each read makes a GPU synchronize, so only these flags are read in a healthy step.
-    for index, has_collapsed in enumerate((nonzero & (2 * kept < ranks)).tolist()):
-        if has_collapsed:
-            counts = {"update": int(step), "kept": int(kept[index]), "rank": int(ranks[index])}
-            worker.observe(matrix=names[index], **counts, **{RANK_LOSS: True})
+    if not (worker.index or kept.is_meta):
+        worker.observe(**{RANK_LOSS: RankCheck(names, step, kept, rank, nonzero)})

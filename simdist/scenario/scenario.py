@@ -22,7 +22,7 @@ from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, dump_setting
 from simdist.machine.limits import SWEEP_POINT_LIMIT
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
-from simdist.optimizers.device_kernels import time_gpu_kernels
+from simdist.optimizers.device_kernels import run_gpu_kernels, time_gpu_kernels
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
 from simdist.scenario.combinations import check_combinations
@@ -342,7 +342,10 @@ def torch_dtype(name: str) -> torch.dtype:
 def select_timed_rule(scenario: Scenario) -> Rule:
     """Return the optimizer that updates the parameters, and records the costs of the simulated device's kernels."""
     rule = scenario.optimizer.unwrap()
-    return time_gpu_kernels(rule) if scenario.compute.sheet.kernels else rule
+    if not scenario.compute.sheet.kernels:
+        return rule
+    runs_on_gpu = scenario.engine.device.startswith("cuda") and scenario.dtype != "float64"
+    return run_gpu_kernels(rule) if runs_on_gpu else time_gpu_kernels(rule)
 
 
 def check_machine(scenario: Scenario) -> None:

@@ -10,7 +10,6 @@ from simdist.engines.checkpoint_state import load_plain_data
 from simdist.engines.cohort.chunked_collective_inputs import scale_budget
 from simdist.engines.event.checkpoint_state import SavedEventBlock, SavedWorker
 from simdist.errors import InputError
-from simdist.optimizers.low_rank.sharded_qr import select_product_dtype
 from simdist.runs.builders import build_task
 from tests.device import stand_in, user_code
 from tests.device.training import get_device, make_scenario, resume, train
@@ -96,14 +95,13 @@ def test_the_device_rejects_attention_under_vmap(needs_stand_in, on_device):
         on_device(attend_under_vmap)
 
 
-def describe_device_choices():
+def list_budgets():
     x = torch.ones(1, device=get_device())
-    return [(select_product_dtype(y), scale_budget(1, y)) for y in (x, x.double(), x.bfloat16(), x.cpu())]
+    return [scale_budget(1, y) for y in (x, x.cpu())]
 
 
-def test_the_device_has_its_own_precision_and_budgets(on_device):
-    expected = [(torch.float32, 8), (torch.float64, 8), (torch.float32, 8), (torch.float64, 1)]
-    assert on_device(describe_device_choices) == expected
+def test_the_device_has_its_own_budgets(on_device):
+    assert on_device(list_budgets) == [8, 1]
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])

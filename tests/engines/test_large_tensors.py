@@ -13,7 +13,7 @@ from simdist.errors import RunError
 from simdist.linalg import blockwise
 from simdist.optimizers import adamw_kernel, param_groups
 from simdist.optimizers.adamw import AdamWBase
-from simdist.optimizers.low_rank.variant import LowRankVariant
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.parallelism import layout
 from simdist.program import mapped_tensors
 from simdist.program.objective import MicroBatch, RngKey
@@ -114,7 +114,7 @@ def test_failure_during_an_in_place_update_saves_no_partial_state(tmp_path, monk
 
 def test_stacked_replicas_update_their_residuals_in_place(tmp_path, monkeypatch):
     lower_thresholds(monkeypatch)
-    monkeypatch.delattr(LowRankVariant, "compute_residual")
+    monkeypatch.setattr(LowRankOptimizer, "_step", None)
     run = train(tmp_path, engine={"name": "stacked"}, evaluation={"every": 0}, **ORTH_DION, workload=BYTE_GPT)
     assert run.summary["status"] == "done"
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.linalg.orthonormalize import factorize_gram
+from simdist.linalg.cholesky_qr import compute_noise_floor, factorize_gram
 from simdist.linalg.positive_qr import interpolate_from_r, polar_from_r, positive_qr
 from simdist.program.random import normal
 
@@ -28,17 +28,14 @@ def test_it_is_a_qr_with_positive_diagonal() -> None:
     assert keep.all()
 
 
-def test_it_agrees_with_cholesky_where_columns_are_dependent() -> None:
-    """Both leave out the same columns, and neither lets them bear on those after."""
+def test_dependent_columns_are_left_out() -> None:
     a, b, c = normal((20, 3), 0, "w").unbind(-1)
     zero = torch.zeros_like(a)
     w = torch.stack([a, 2 * a, b, zero, a - b, c, 1e-17 * b], dim=-1)
     q, upper, keep = positive_qr(w, NOISE)
-    factor = factorize_gram(w.mT @ w, 20, NOISE)
-    assert keep.squeeze().tolist() == factor.keep.squeeze().tolist() == [True, False, True, False, False, True, False]
-    torch.testing.assert_close(q, factor.solve(w), rtol=0, atol=1e-12)
-    torch.testing.assert_close(upper, factor.upper, rtol=0, atol=1e-12)
+    assert keep.squeeze().tolist() == [True, False, True, False, False, True, False]
     kept = keep.squeeze()
+    torch.testing.assert_close(q[:, kept] @ upper[kept][:, kept], w[:, kept], rtol=0, atol=1e-12)
     torch.testing.assert_close(upper[kept][:, kept], torch.linalg.qr(w[:, kept])[1].abs() * upper[kept][:, kept].sign())
     assert torch.equal(upper[~kept], torch.eye(7, dtype=torch.float64)[~kept])
 
@@ -73,7 +70,7 @@ def test_blocks_share_one_scale_of_noise() -> None:
     w = torch.stack([normal((10, 2), 0, "w"), 1e-15 * normal((10, 2), 1, "w")])
     for keep in (
         positive_qr(w, NOISE, blocks=True).keep,
-        factorize_gram(w.mT @ w, 10, NOISE, blocks=True).keep,
+        factorize_gram(w.mT @ w, 10, compute_noise_floor(w.mT @ w, NOISE, blocks=True)).keep,
     ):
         assert keep.squeeze(-2).tolist() == [[True, True], [False, False]]
     assert positive_qr(w, NOISE).keep.all()
@@ -95,14 +92,3 @@ def test_interpolation_of_the_triangle(tau: float) -> None:
     torch.testing.assert_close(q @ interpolate_from_r(upper, tau), expected, rtol=0, atol=1e-9)
     if tau == 1.0:
         torch.testing.assert_close(q @ polar_from_r(upper), expected, rtol=0, atol=1e-9)
-
-
-def test_the_loss_that_a_gram_matrix_foretells_is_an_upper_bound_of_what_is_lost() -> None:
-    """Gram matrices rounded to single precision: the orthogonality that one pass loses, and the estimate of it."""
-    for seed in range(10):
-        w = normal((30, 6), seed, "w") @ torch.linalg.qr(normal((6, 6), seed, "v"))[0] * torch.logspace(0, -2, 6)
-        w = w @ normal((6, 6), seed, "mix")
-        factor = factorize_gram((w.T @ w).float().double(), 30, NOISE)
-        q = factor.solve(w)
-        lost = float(torch.linalg.matrix_norm(q.T @ q - torch.eye(6), 2))
-        assert lost < float(factor.orthogonality_error) < 1e4 * lost

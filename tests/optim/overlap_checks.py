@@ -13,14 +13,14 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from simdist.optim import OrthDion, RuleOptimizer, stack_update
+from simdist.optim import OrthDion, RuleOptimizer
 from simdist.optimizers import AdamW
 from tests.optim.encoded_checks import count_bytes
 from tests.optim.rank_checks import save_and_load
 
 STEPS = 5
-#: The overlap starts in step 2, and the guess is wrong in step 3. These loops end one step later.
-FEWER_STEPS = {"plain": 3, "wrong guess": 4}
+#: The overlap starts in step 2, and the gradient is zero in step 3. These loops end one step later.
+FEWER_STEPS = {"plain": 3, "zero gradient": 4}
 BUCKETS = 4
 DEPTH = 7
 WIDTH = 12
@@ -41,14 +41,14 @@ QUICK_RUNS = [
     ("recipe", "plain", (2, 2)),
     ("recipe", "edit data on one rank", (2, 1)),
     ("recipe", "growing batch", (2, 1)),
-    ("orth_dion", "wrong guess", (2, 2)),
+    ("orth_dion", "zero gradient", (2, 2)),
 ]
 ALL_RUNS = [
     *((method, "plain", mesh) for method in METHODS for mesh in [(2, 1), (2, 2)]),
     ("orth_dion", "plain", (4, 1)),
     *(("recipe", loop, (2, 1)) for loop in (*SPOILING_LOOPS, *HARMLESS_LOOPS)),
     ("recipe", "edit data on one rank", (2, 2)),
-    ("orth_dion", "wrong guess", (2, 2)),
+    ("orth_dion", "zero gradient", (2, 2)),
 ]
 
 
@@ -118,8 +118,6 @@ def train(method, loop, shape, mesh, traffic, **options):
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, STEPS + 1) if loop == "one cycle" else None
     data = torch.Generator().manual_seed(dist.get_rank())
     calls = []
-    # As on a GPU, the buckets then guess the branches of the QR. A zero residual and gradient need an unusual one.
-    stack_update.runs_asynchronously = lambda x: loop == "wrong guess" and options["buckets"] is not None
     for step in range(1, FEWER_STEPS.get(loop, STEPS) + 1):
         traffic.calls = []
         passes = {"no_sync": 2, "growing batch": 1 + (step > 2)}.get(loop, 1)
@@ -127,7 +125,7 @@ def train(method, loop, shape, mesh, traffic, **options):
             tokens = torch.randint(32, (4,), generator=data)
             with model.no_sync() if loop == "no_sync" and index == 0 else nullcontext():
                 loss = nn.functional.cross_entropy(model(tokens), tokens.roll(1))
-                (loss * ((loop, step) != ("wrong guess", 3))).backward()
+                (loss * ((loop, step) != ("zero gradient", 3))).backward()
         spoil(loop, model, optimizer, step)
         if (loop, step) != ("skip", 2):
             optimizer.step()
@@ -137,7 +135,7 @@ def train(method, loop, shape, mesh, traffic, **options):
             scheduler.step()
         if (loop, step) == ("reload", 2):
             optimizer.load_state_dict(save_and_load(optimizer.state_dict()))
-        if (loop, step) == ("wrong guess", 2):
+        if (loop, step) == ("zero gradient", 2):
             for state in optimizer.state.values():
                 state.get("buffer", torch.empty(0)).zero_()
         if (loop, step) == ("new rank", 2):

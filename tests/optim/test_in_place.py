@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from simdist import optimizers as rules
-from simdist.optim import OrthDion, RuleOptimizer, stack_update
-from simdist.optimizers.low_rank.in_place import PendingDescent
+from simdist.optim import OrthDion, RuleOptimizer
 from tests.optim.cases import SETTINGS, Net, compute_loss, train
 
 OPTIONS = [
@@ -75,30 +74,3 @@ def test_updates_that_rounding_undoes_are_reported_once(dtype, lr, warm_up, coun
             compute_loss(model, 0, step).backward()
             optimizer.step()
     assert sum("'matrix'" in str(one.message) for one in caught) == count
-
-
-@pytest.mark.parametrize("options", [{}, {"right_factor": "polar"}, {"gram_passes": "auto"}], ids=str)
-def test_guessing_branches_as_on_a_gpu_changes_no_update(monkeypatch, options):
-    scales = [1, 1e-25, 1e-25, 1, 1, 1e-25, 1]  # a Gram matrix that underflows needs the slow path of the QR
-
-    def run():
-        torch.manual_seed(0)
-        weights = [torch.nn.Parameter(torch.randn(12, 8)), torch.nn.Parameter(torch.randn(8, 16))]
-        optimizer = OrthDion(weights, lr=0.1, rank=3, **options)
-        for step, scale in enumerate(scales):
-            for weight, own in zip(weights, (scale, 1), strict=True):
-                weight.grad = own * torch.randn_like(weight)
-                if step:
-                    optimizer.state[weight]["buffer"].zero_()
-            optimizer.step()
-            yield [weight.detach().clone() for weight in weights], len(corrections)
-
-    corrections = []
-    correct = PendingDescent.correct
-    monkeypatch.setattr(PendingDescent, "correct", lambda self: corrections.append(self) or correct(self))
-    expected = [weights for weights, _ in run()]
-    monkeypatch.setattr(stack_update, "runs_asynchronously", lambda x: True)
-    weights, counts = zip(*run(), strict=True)
-    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
-    # After a wrong guess, a stack waits for its conditions until they are usual again.
-    assert counts == ((0,) * len(scales) if options else (0, 1, 1, 1, 1, 2, 2))

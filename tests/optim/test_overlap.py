@@ -77,8 +77,8 @@ def test_a_loop_that_spoils_the_overlap_is_told_once_and_then_sends_nothing_twic
         assert [group for group, _ in found["calls"][-1]] == [found["main group"]] * EXCHANGES["recipe"], key
 
 
-def test_a_wrong_guess_is_corrected_without_messages_between_replicas(ranks):
-    for _, found in select(ranks[0], ["wrong guess"], [BUCKETS]):
+def test_a_zero_gradient_sends_the_usual_messages(ranks):
+    for _, found in select(ranks[0], ["zero gradient"], [BUCKETS]):
         assert found["calls"][2] == found["calls"][1]
 
 

@@ -83,7 +83,7 @@ def test_rules_send_the_hand_computed_bytes(monkeypatch: pytest.MonkeyPatch) -> 
     # those of gradients and of Muon, which are as large
     base, all_to_all, gather, full = 1032192, 258048, 1032192, 147456
     # what is sent does not depend on what a kernel answers, and these are slow
-    monkeypatch.setattr(left_factor, "orthonormalize", lambda p: p)
+    monkeypatch.setattr(left_factor, "cholesky_qr", lambda p: p)
     kept = torch.ones((1, r), dtype=torch.bool)
     monkeypatch.setattr(sharded_qr, "positive_qr", lambda w, noise: right_factor.PositiveQR(w, w[..., :r, :], kept))
     monkeypatch.setattr(muon, "newton_schulz", lambda x, *_: x)

@@ -21,7 +21,7 @@ PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("d", (
 
 @pytest.mark.limit(3)
 @pytest.mark.slow
-@pytest.mark.parametrize("how", [{"left_factor": "rcqr"}, {"left_factor": "cqr", "cqr_warmup": 2}], ids=str)
+@pytest.mark.parametrize("how", [{}, {"left_factor": "rcqr"}, {"left_factor": "cqr", "cqr_warmup": 2}], ids=str)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("rank", [2, 5])
 def test_products_are_those_of_householder(driver: Driver, rank: int, how: dict[str, Any]) -> None:
@@ -30,7 +30,7 @@ def test_products_are_those_of_householder(driver: Driver, rank: int, how: dict[
         for kind in (Dion, OrthDion):
             plain, other = (
                 train(driver, mesh, kind(lr=0.05, rank=rank, **more), PARAMETERS, random_gradient(PARAMETERS), steps=3)
-                for more in ({}, how)
+                for more in ({"left_factor": "householder"}, how)
             )
             one, two = plain.results[0], other.results[0]
             for name, value in one.parameters.items():
@@ -110,7 +110,8 @@ def test_a_step_books_what_its_left_factor_costs() -> None:
     householder = 4 * n * r**2 - 4 / 3 * r**3
     cholesky = 3 * n * r**2 + r**3 / 3
     sketched = 2 * k * n * r + 2 * k * r**2 - 2 / 3 * r**3 + n * r**2 + cholesky
-    rest = flops(1) - householder
+    rest = flops(1, left_factor="householder") - householder
+    assert flops(3) == pytest.approx(3 * (rest + 2 * (4 * n * r**2 + 4 * r**3 / 3)))
     assert flops(3, left_factor="rcqr") == pytest.approx(3 * (rest + sketched))
     assert flops(3, left_factor="cqr", cqr_warmup=1) == pytest.approx(3 * rest + sketched + 2 * cholesky)
     assert left_factor_cost(4, 4, "rcqr", 0, 0) == left_factor_cost(4, 4, "householder", 0, 0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.linalg.orthonormalize import factorize_gram
 from simdist.linalg.truncated_svd import leading_pairs
 from simdist.optimizers import optimizers
 from simdist.optimizers.spectral import SpectralOptimizer
@@ -118,11 +117,6 @@ def test_bfloat16_gram_matrix_is_accurate_at_high_rank():
 def test_one_pass_with_a_coarse_gram_matrix_stays_bounded():
     update = run_method("one pass", 64, {"decay": 2}, PRECISIONS["statistics bf16"])
     assert 0.9 < torch.linalg.matrix_norm(update, 2) < 1.5
-
-
-def test_an_exact_gram_matrix_keeps_all_columns():
-    """The identity is representable in bfloat16, so it is taken to have that precision."""
-    assert factorize_gram(torch.eye(256), 2048, noise=1e-6).keep.all()
 
 
 @pytest.mark.sample(8)

@@ -158,13 +158,13 @@ def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> 
 def test_update_is_invariant_to_left_factor_signs(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     rule, mesh = rule_of(name, 4), MeshShape(1, 2)
     plain = train(Cohort(), mesh, rule, PARAMETERS[:2], random_gradient(PARAMETERS)).results[0]
-    original, calls = left_factor.orthonormalize, []
+    original, calls = left_factor.cholesky_qr, []
 
     def flipped(p: Tensor) -> Tensor:
         calls.append(1)
         return original(p) * torch.sign(normal((p.shape[-1],), len(calls), "flip"))
 
-    monkeypatch.setattr(left_factor, "orthonormalize", flipped)
+    monkeypatch.setattr(left_factor, "cholesky_qr", flipped)
     again = train(Cohort(), mesh, rule, PARAMETERS[:2], random_gradient(PARAMETERS)).results[0]
     assert len(calls) == 5
     for key, value in plain.parameters.items():

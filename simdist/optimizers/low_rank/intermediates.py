@@ -17,7 +17,6 @@ class StepIntermediates(NamedTuple):
         w: W = M U, ``[..., matrices, rows, rank]``; averaged over replicas if they exchange factors.
         vbar: right factor of the update (W after normalization or orthonormalization), shaped like ``w``; dropped
             columns are zero.
-        captured: W U^T, the low-rank approximation of M, ``[..., matrices, rows, cols]``.
         squares: squared column norms of the full W, ``[..., matrices, 1, rank]``, identical on all workers. None if the
             right factor did not compute them.
         grad: the gradient, shaped like ``gathered``. None unless :attr:`LowRankOptimizer.keeps_gradient` is set or the
@@ -29,15 +28,19 @@ class StepIntermediates(NamedTuple):
     u: Tensor
     w: Tensor
     vbar: Tensor
-    captured: Tensor
     squares: Tensor | None
     grad: Tensor | None
-    cleared: Tensor | None = None
+    cleared: Tensor
 
     @property
     def accumulated(self) -> Tensor:
         """M, the field ``gathered``, which keeps its released name."""
         return self.gathered
+
+    @property
+    def captured(self) -> Tensor:
+        """The low-rank approximation of M, ``[..., matrices, rows, cols]``. Each access computes this product."""
+        return self.cleared @ self.u.mT
 
     @property
     def gradient(self) -> Tensor:

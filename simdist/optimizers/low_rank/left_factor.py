@@ -1,6 +1,6 @@
 """Computes Dion's orthonormal factor U by a QR of ``P = momentum^T @ V``; V is the previous step's right factor.
 
-Householder QR and microsoft/dion's two Cholesky methods give the same columns up to signs, which cancel in the update.
+All methods give the same columns up to signs, which cancel in the update. The default is the right factor's kernel.
 
 The matrices are divided among the ranks, and the rank that orthonormalizes a matrix's P is its *owner*. If replicas
 average P instead of the gradient, their links carry equal loads even if the owners have unequally many matrices:
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.linalg.cholesky_qr import cholesky_qr
 from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, triangular_solve_cost
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
@@ -34,18 +35,21 @@ from simdist.program import Worker
 from simdist.program.concurrency import together_in_exchanges
 from simdist.program.random import normal
 
-LeftFactorName = Literal["householder", "rcqr", "cqr"]
+LeftFactorName = Literal["auto", "householder", "rcqr", "cqr"]
 
 
 def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warmup: int) -> Tensor:
     """Return an orthonormal basis for the columns of each n x r matrix in ``p``; zero matrices stay zero.
 
-    ``name`` selects the method. ``householder`` is plain QR. ``rcqr`` (randomized Cholesky QR) sketches every matrix
-    with the same Gaussian, resampled at each step from an RNG stream that all workers share. It reduces to plain QR if
-    n <= r. ``cqr`` uses RCQR for the first ``warmup`` steps and Cholesky QR afterward, falling back to RCQR for
-    matrices on which Cholesky fails. If RCQR fails too, e.g. on dependent columns, Householder QR is used (the
-    reference implementation replaces NaNs with zeros instead).
+    ``name`` selects the method. ``auto`` is :func:`simdist.linalg.cholesky_qr.cholesky_qr`, and ``householder`` is
+    plain QR. The other two are microsoft/dion's. ``rcqr`` (randomized Cholesky QR) sketches every matrix with the same
+    Gaussian, resampled at each step from an RNG stream that all workers share. It reduces to plain QR if n <= r.
+    ``cqr`` uses RCQR for the first ``warmup`` steps and Cholesky QR afterward, falling back to RCQR for matrices on
+    which Cholesky fails. If RCQR fails too, e.g. on dependent columns, Householder QR is used (the reference
+    implementation replaces NaNs with zeros instead).
     """
+    if name == "auto":
+        return cholesky_qr(p)
     n, r = p.shape[-2:]
     if name == "householder" or n <= r:
         return orthonormalize(p)
@@ -67,9 +71,11 @@ def left_factor_cost(
 
     ``name`` is the QR method. ``cqr`` (Cholesky QR) runs as ``rcqr`` (randomized Cholesky QR) while ``step < warmup``.
     """
+    if name == "auto":
+        return cholesky_qr_cost(n, r, matrices, passes=2)
     if name == "householder" or n <= r:
         return (householder_qr_cost(n, r, matrices),)
-    cholesky_pass = cholesky_qr_cost(n, r, matrices)
+    cholesky_pass = (*cholesky_qr_cost(n, r, matrices)[:2], triangular_solve_cost(n, r, matrices))
     if name == "cqr" and step >= warmup:
         return cholesky_pass
     k = sketch_rows(r)
@@ -88,20 +94,18 @@ async def compute_left_factor(
     method: LeftFactorName,
     warmup: int,
     exchange: FactorExchange | None = None,
-    timed: LeftFactorName | None = None,
 ) -> Tensor:
     """Return the orthonormal left factor of a Dion update, ``U = orth(M^T V)``, of shape ``[..., matrices, n, r]``.
 
     ``m`` has this worker's rows of the momentum M. V is ``state.basis``, the previous step's right factor. ``method``
     is the QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. ``compressed`` means that replicas
     average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy encoding to this average. With
-    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal. ``timed`` is
-    the algorithm whose cost is recorded, if that is not ``method``.
+    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal.
     """
-    step = 0 if method == "householder" else int(state.step)  # Only the randomized methods depend on it.
+    step = int(state.step) if method in ("rcqr", "cqr") else 0  # Only the randomized methods depend on it.
 
     async def orthonormalize_owned(p: Tensor) -> Tensor:
-        cost = left_factor_cost(stack.shape[1], p.shape[-1], timed or method, step, warmup, p.shape[-3])
+        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])
         await record_compute(_divide_scope(worker, stack, p.shape[-3]), "orth", p.dtype, *cost)
         return skip_placeholder(lambda p: make_left_factor(p, method, worker.seed, step, warmup), p)
 

@@ -50,15 +50,14 @@ from torch.nn.functional import pad
 from simdist.errors import InputError
 from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
-from simdist.linalg.meta_tensor_branching import Decide
+from simdist.linalg.fused_products import add_product
 from simdist.linalg.zero_padding import mark_nonzero_matrices, pad_batch
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.device_kernels import DeviceKernels, KernelChoice
 from simdist.optimizers.low_rank import tensor_parallel
+from simdist.optimizers.low_rank.descent import Descent
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
-from simdist.optimizers.low_rank.in_place import PendingDescent, begin_descent, step_in_place
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
@@ -67,6 +66,7 @@ from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
+from simdist.optimizers.stack import split_like
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.optimizers.trial_updates import Trial, are_same_updates, run_first_possible
 from simdist.program import Worker
@@ -101,7 +101,7 @@ class LowRankState(NamedTuple):
     step: Tensor
 
 
-class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer):
+class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
     Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with orthonormal U. If these
@@ -119,10 +119,10 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
         rank: number of columns of the factors; at most the shorter side of every hidden-layer weight matrix.
         rank_fraction: rank as a fraction of each matrix's shorter side.
         rank_multiple: round the rank from ``rank_fraction`` up to a multiple of this, clamped to the matrix size.
-        left_factor: method for orthonormalizing U: ``householder``, or microsoft/dion's ``rcqr`` (randomized Cholesky
-            QR) or ``cqr`` (plain Cholesky QR after a warmup). All give the same update up to rounding (see
-            :mod:`simdist.optimizers.low_rank.left_factor`). ``auto`` computes with ``householder``, and is timed as
-            ``rcqr`` on a GPU, where Householder QR is slow because it goes column by column.
+        left_factor: method for orthonormalizing U. ``auto`` is two passes of shifted Cholesky QR, which a GPU runs for
+            all matrices at once. It runs the others matrix by matrix: ``householder``, and microsoft/dion's ``rcqr``
+            (randomized Cholesky QR), or ``cqr`` (plain Cholesky QR after a warmup). All give the same update up to
+            rounding (see :mod:`simdist.optimizers.low_rank.left_factor`).
         cqr_warmup: number of initial steps in which ``left_factor: cqr`` uses ``rcqr``.
         left_side: matrix dimension that U runs along on an unsharded mesh: ``columns`` (n), ``rows`` (m), or the
             ``longer`` or ``shorter`` one. Sharded meshes always use ``columns``. Only ``columns`` therefore gives the
@@ -140,12 +140,11 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
     keeps_gradient: ClassVar[bool] = False
     # FLOPs: 1 for G + R, 2 for the residual update, 2 for the parameter update.
     operations: ClassVar[float] = 5.0
-    _kernel_choice = KernelChoice("left_factor", cpu="householder", gpu="rcqr")
 
     rank: PositiveInt | None = None
     rank_fraction: PositiveFraction | None = None
     rank_multiple: PositiveInt = 1
-    left_factor: Literal["auto", LeftFactorName] = "auto"
+    left_factor: LeftFactorName = "auto"
     cqr_warmup: NonNegativeInt = 150
     left_side: LeftSide = "columns"
     state_dtype: Literal["same", "bfloat16"] = "same"
@@ -163,6 +162,15 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
     @property
     def averages_exactly(self) -> bool:
         return not self.encodes_factors  # unencoded factors are linear in the gradient, so averaging them is exact
+
+    @property
+    def _depends_on_signs(self) -> bool:
+        """Whether the signs of U's columns affect training. The reference implementations have Householder's."""
+        return self.plan().right._has_raw_signs
+
+    @property
+    def _left_method(self) -> LeftFactorName:
+        return "householder" if self.left_factor == "auto" and self._depends_on_signs else self.left_factor
 
     @property
     def step_pattern(self) -> StepPattern:
@@ -280,7 +288,8 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
         The new residual is ``keep * M - clear * A``, with coefficients from :meth:`plan`. M is ``seen.accumulated``,
         the sum of gradient and old residual. A is ``seen.captured``, M's approximation. Overrides may run collectives.
         """
-        return state._replace(buffer=self.plan().compute_residual(seen.accumulated, seen.captured))
+        _, keep, clear = self.plan()
+        return state._replace(buffer=add_product(seen.accumulated, seen.cleared, seen.u.mT, keep, -clear))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Let a subclass adjust the optimizer state after each step, e.g. to change the rank of the approximation.
@@ -305,10 +314,7 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, Any]:
-        if not self._needs_transpose(stack):
-            return await self._step(stack, x, grad, state, lr, worker)
-        new, state = await self._step(stack.transposed(), x.mT, grad.mT, state, lr, worker)
-        return new.mT, state
+        return await self._step(self.orient(stack), x, grad, state, lr, worker)
 
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
@@ -324,20 +330,33 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
             return None
         if stack._slices > 1:
             return await tensor_parallel.simulate_step(self, stack, x, state, worker)
-        return await step_in_place(self, stack, x, grad, state, lr, worker)
+        nonzero = mark_nonzero_matrices(grad)[..., 0, 0]
+        # Before their first step, stacked replicas share one residual.
+        accumulated = state.buffer.add_(grad) if state.buffer.shape == grad.shape else grad.add_(state.buffer)
+        descent, _ = await self._begin_descent(stack, accumulated, state, worker)
+        await self._record_descent(stack, x, state, worker, descent.factor, nonzero)
+        descent.move(x, lr, out=x)
+        return descent.finish(state)
 
     def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
         return not (self._has_step_hooks() or self.average_buffers_every)
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
-    ) -> PendingDescent:
-        return await begin_descent(self, self.orient(stack), grads, state, worker, keeps_state, guess)
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+    ) -> Descent:
+        stack = self.orient(stack)
+        accumulated = state.buffer.to(grads[0].dtype, copy=keeps_state)
+        torch._foreach_add_(split_like(accumulated.mT if stack.turned else accumulated, grads), list(grads))
+        return (await self._begin_descent(stack, accumulated, state, worker))[0]
 
-    def _make_factor_context(self, stack: Stack, worker: Worker, guess: Decide | None) -> FactorContext:
-        m, n = stack.shape
-        layout = StackLayout(m, n, stack.count, worker, len(stack.names))
-        return FactorContext(self.plan().right, layout, guess)
+    async def _begin_descent(
+        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
+    ) -> tuple[Descent, Tensor]:
+        """Take steps 2 to 5, which hold all collectives. Return the remaining steps, and W."""
+        state = state._replace(basis=state.basis.to(accumulated.dtype))
+        u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
+        cleared = self._select_cleared(accumulated, u, w, sent)
+        return Descent(self, self.plan(), stack, self.update_size(stack, state), accumulated, u, cleared, factor), w
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
         """Return the factor W for error feedback, which subtracts ``W @ u^T`` from the momentum ``accumulated``.
@@ -354,6 +373,7 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
     ) -> tuple[Tensor, Any]:
         """Take one optimizer step on the batch of weight shards ``x``; return the new weights and optimizer state.
 
+        If ``stack`` is turned, the state is transposed, and ``x`` and ``grad`` are not.
         ``scenarios/one_file.py`` has a version without options, and ``tests/optimizers/references.py`` one unsharded.
         """
         if stack._slices > 1:
@@ -363,23 +383,22 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
 
         # Step 1: M = G + R.
+        grad = grad.mT if stack.turned else grad
         nonzero = mark_nonzero_matrices(grad)[..., 0, 0]
         kept_grad = grad if self.keeps_gradient or worker.measures else None
         accumulated = grad + state.buffer
         del grad
 
         # Steps 2 to 5: the power iteration, with all of its collectives.
-        u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
+        descent, w = await self._begin_descent(stack, accumulated, state, worker)
+        factor = descent.factor
         await self._record_descent(stack, x, state, worker, factor, nonzero)
 
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
-        size = lr * self.update_size(stack, state)
-        new = self.decayed(stack, x, lr) - size * (factor.update @ u.mT)
+        new = descent.move(x, lr)
 
         # Step 7: R <- keep M - clear W U^T.
-        cleared = self._select_cleared(accumulated, u, w, sent)
-        captured = cleared @ u.mT
-        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
+        seen = StepIntermediates(accumulated, descent.u, w, factor.update, factor.squares, kept_grad, descent.cleared)
         extra_metrics = self.collect_diagnostics(stack, state)
         state = await self.feed_back(stack, worker, seen, state)
         if self._should_average_buffers(stack, state):
@@ -414,20 +433,21 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
         return every > 0 and (int(state.step) + 1) % every == 0 and self.syncs_replicas(stack.shape, stack.mesh)
 
     async def _factors(
-        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None
+        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
         """Approximate M (``accumulated``, the gradient plus error feedback) as ``W U^T`` by one power iteration.
 
-        ``guess``, if given, predicts data-dependent branches to avoid a device synchronization. Returns, in order:
+        Returns, in order:
 
         - The orthonormal U, ``[..., matrices, columns of M, rank]``.
         - ``W = M U``, ``[..., matrices, local rows of M, rank]``, averaged over replicas.
         - This replica's own W after lossy compression, or None if the optimizer does not compress W.
         - The normalized W, which the weight update uses.
         """
+        m, n = stack.shape
         low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
-        context = self._make_factor_context(stack, worker, guess)
+        context = FactorContext(self.plan().right, StackLayout(m, n, stack.count, worker, len(stack.names)))
         right = RIGHT_FACTORS[context.choice.right_factor]
         cost = right.cost(stack.rows, low_rank, context)
         dtype = accumulated.dtype
@@ -442,15 +462,7 @@ class LowRankOptimizer(FactorExchangeSettings, DeviceKernels, SpectralOptimizer)
         if compressed and self.encodes_factors:
             exchange = FactorExchange(self, stack, worker, int(state.step), self.get_rank(state))
         u = await compute_left_factor(
-            stack,
-            accumulated,
-            state,
-            compressed,
-            worker,
-            self._computed_kernel,
-            self.cqr_warmup,
-            exchange,
-            self._timed_kernel,
+            stack, accumulated, state, compressed, worker, self._left_method, self.cqr_warmup, exchange
         )
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)

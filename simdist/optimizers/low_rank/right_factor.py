@@ -26,7 +26,6 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, svd_cost
-from simdist.linalg.meta_tensor_branching import Decide, decide
 from simdist.linalg.orthonormalize import leading_columns_mask
 from simdist.linalg.positive_qr import PositiveQR, interpolate_from_r, polar_from_r
 from simdist.linalg.upcast import reduced_q
@@ -99,6 +98,10 @@ class RightFactorSettings(Settings):
     block: PositiveInt | None = None
     signs: Literal["fixed", "raw"] = "fixed"
 
+    @property
+    def _has_raw_signs(self) -> bool:
+        return self.right_factor == "qr_raw" or self.signs == "raw"
+
     @model_validator(mode="after")
     def _reject_unused_settings(self) -> RightFactorSettings:
         reads = RIGHT_FACTORS[self.right_factor].reads
@@ -129,13 +132,11 @@ class RightFactorSettings(Settings):
 class FactorContext:
     """The arguments shared by all methods that normalize W in Dion's approximation ``momentum ~ W U^T``.
 
-    ``choice`` holds the method's settings. ``place`` holds the matrices' shape and sharding. ``guess(flag, likely)``
-    predicts ``bool(flag)`` without a device sync. Methods use ``guess`` only where a wrong prediction is harmless.
+    ``choice`` holds the method's settings. ``place`` holds the matrices' shape and sharding.
     """
 
     choice: RightFactorSettings
     place: StackLayout
-    guess: Decide | None = None
 
 
 @dataclass(frozen=True)
@@ -198,15 +199,13 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     if context.choice.orthonormalization == "all_to_all":
         update, keep = await all_to_all_qr(w, make, context.place)
         return FactorResult(update, torch.where(keep, update, v), keep=keep)
-    passes = context.choice.gram_passes
-    # Guess only for qr_pos with a fixed number of passes. The other settings run an SVD, which raises an error on the
-    # NaNs that a wrong guess can produce.
-    guess = context.guess if core is None and passes != "auto" else None
-    result = await gram_qr(w, passes, context.place, decide=guess or decide)
-    update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
+    q, upper, keep, squares = await gram_qr(w, context.choice.gram_passes, context.place, needs_upper=core is not None)
+    if core is not None:
+        assert upper is not None
+        q = torch.where(keep, make(PositiveQR(q, upper.double(), keep)), 0.0)
+    update = q.to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
-    basis = torch.where(result.keep, update, v)
-    return FactorResult(torch.where(result.keep, update, 0.0), basis, result.squares, result.keep)
+    return FactorResult(update, torch.where(keep, update, v), squares, keep)
 
 
 def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
@@ -232,7 +231,7 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     ``v``, because it would never recover from a zero column.
     """
     shards = context.place.shards
-    local = to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
+    local = to_statistic_dtype(w, like=w).square().sum(dim=-2, keepdim=True)
     squares = await context.place.connect(shards).sum(local, "norms", "statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
     # A sum that underflowed or saturated in the wire dtype would blow up its column, so extrapolate from this shard.

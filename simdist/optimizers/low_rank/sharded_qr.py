@@ -14,16 +14,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import partial
 from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.linalg.cholesky_qr import GramFactor, compute_noise_floor, factorize_gram
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
-from simdist.linalg.meta_tensor_branching import Decide, decide
-from simdist.linalg.orthonormalize import GramFactor, factorize_gram, mask_with_identity, stabilize_gram_factor
+from simdist.linalg.meta_tensor_branching import decide
+from simdist.linalg.orthonormalize import mask_with_identity
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
 from simdist.optimizers.cost_accounting import record_compute
@@ -34,8 +34,6 @@ GramPasses = Literal[1, 2, "auto"]
 
 #: ``gram_passes="auto"`` runs a second pass if ``|Vbar^T Vbar - I|`` could exceed this after the first.
 ORTHOGONALITY_TOLERANCE = 1e-5
-#: A GPU solves in float32 only if the sine of every column's angle to the span of the earlier columns is at least this.
-_MIN_FLOAT32_SINE = 0.03
 
 
 class StackLayout(NamedTuple):
@@ -71,12 +69,12 @@ class StackLayout(NamedTuple):
 class ShardedQR(NamedTuple):
     """The result of the QR factorization of a row-sharded matrix.
 
-    ``q`` has this rank's rows of Q, and ``upper`` is R. ``keep`` is False for the columns that were zeroed as linearly
-    dependent or as rounding noise, and ``squares`` has the squared norms of the input's columns.
+    ``q`` has this rank's rows of Q. ``upper`` is R, or None if it was not needed. ``keep`` is False for the columns
+    that were zeroed as linearly dependent or as rounding noise, and ``squares`` has the input's squared column norms.
     """
 
     q: Tensor
-    upper: Tensor
+    upper: Tensor | None
     keep: Tensor
     squares: Tensor
 
@@ -86,74 +84,58 @@ def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
     return x.to(torch.promote_types(like.dtype, torch.float32))
 
 
-def select_product_dtype(w: Tensor) -> torch.dtype:
-    """Return the dtype for the large matmuls of a Cholesky QR of ``w``: float64 on CPU, at least float32 on a GPU.
-
-    Consumer GPUs run float64 at 1/64 of their float32 rate, and the Gram matrix is all-reduced in float32 anyway.
-    """
-    return torch.float64 if w.is_cpu or w.is_meta else torch.promote_types(w.dtype, torch.float32)
-
-
 async def gram_qr(
-    w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False, decide: Decide = decide
+    w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False, needs_upper: bool = False
 ) -> ShardedQR:
     """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by 1 or 2 ``passes`` of Cholesky QR.
 
     ``passes="auto"`` chooses one algorithm for the whole batch after all-reducing ``W^T W``. If any ``W^T W`` is
     numerically singular, W is all-gathered and factorized whole. Otherwise a second pass runs if ``|Q^T Q - I|`` could
-    exceed :data:`ORTHOGONALITY_TOLERANCE`. The traffic of ``"auto"`` thus depends on the data, and rounding can decide
-    borderline cases. The communication log names these two extra transfers ``W`` and ``gram again``.
+    exceed :data:`ORTHOGONALITY_TOLERANCE`. The traffic of ``"auto"`` thus depends on the data, rounding can decide
+    borderline cases, and a GPU synchronizes. The communication log names the extra transfers ``W`` and ``gram again``.
 
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
-    separately. ``layout`` has the unsharded shape and the FSDP group. ``decide(condition, default)`` converts each
-    branch condition to a bool (``default`` on meta tensors); all shards take the same branches.
+    separately. ``layout`` has the unsharded shape and the FSDP group. ``needs_upper`` asks for R.
     """
-    dtype = select_product_dtype(w)
-    matrix_dim = -4 if blocks else -3
-    gram = await _reduce_gram(w.to(dtype), w, layout, "gram", matrix_dim)
     noise = layout.noise_floor(w)
-    squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
-    norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
-    # The shards of one process receive the same Gram matrix, so they share its factorization.
-    share = layout.worker.ops.apply_shared
-    factorize = partial(factorize_gram, length=layout.m, noise=noise, blocks=blocks, decide=decide)
-    first = share(factorize, gram)
-    if passes == "auto" and decide(first.dependent.any(), False):
-        return await _gather_and_factorize(w, squares, layout, blocks)
-    second_pass = (
-        decide((first.orthogonality_error > ORTHOGONALITY_TOLERANCE).any(), False) if passes == "auto" else passes == 2
-    )
-    if decide(first.has_16_bits.movedim(matrix_dim, 0)[: layout.filled].any(), False):
-        first = stabilize_gram_factor(first, gram, last=not second_pass)
-    if dtype != torch.float64 and decide(_is_ill_conditioned(first).any(), False):
-        dtype = torch.float64
-    q = first.solve(w, dtype)
-    upper = first.upper
-    keep = first.keep
-    # Every shard has these r x r matrices whole, for all stacks at once, so they would set its peak memory.
-    squares = squares.clone()
-    del gram, first
-    if second_pass and passes == "auto":
-        count = layout.charged * (w.shape[-3] if blocks else 1)
-        await record_compute(layout.worker, "right factor", w.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
-    if second_pass:
-        part = "gram" if passes == 2 else "gram again"
-        # W's noise floor, rescaled to the columns of the first pass's Q.
-        floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
-        second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part, matrix_dim))
-        q = second.solve(q, dtype)
-        keep = keep & second.keep
-        correction = second.upper
-        del second
-        upper = correction @ upper
-        del correction
-    return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, layout, blocks), squares)
 
+    async def factorize(q: Tensor, part: str, floor: Tensor | None, is_last: bool) -> tuple[GramFactor, Tensor]:
+        """Return a pass on ``q``, and the squared norms of its columns."""
 
-def _is_ill_conditioned(factor: GramFactor) -> Tensor:
-    """Return a mask of the matrices whose columns are so nearly dependent that Cholesky QR must solve in float64."""
-    sines = factor.lower.diagonal(dim1=-2, dim2=-1).amin(-1)[..., None, None]
-    return factor.dependent | (sines < _MIN_FLOAT32_SINE)
+        def compute(gram: Tensor) -> tuple[GramFactor, Tensor]:
+            lowest = compute_noise_floor(gram, noise, blocks) if floor is None else floor
+            factor = factorize_gram(gram, layout.m, lowest, was_sent=layout.shards.size > 1)
+            return factor.finish() if is_last else factor, gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2).clone()
+
+        gram = await layout.connect(layout.shards).sum(q.mT @ q, part, "statistics", -4 if blocks else -3)
+        # The shards of one process receive the same Gram matrix, so they share its factorization.
+        return layout.worker.ops.apply_shared(compute, gram)
+
+    q = to_statistic_dtype(w, like=w)
+    factor, squares = await factorize(q, "gram", None, is_last=passes == 1)
+    has_second_pass = passes == 2
+    if passes == "auto":
+        last = factor.finish()
+        if decide(((factor.keep & ~last.keep & (squares > 0)) | ~squares.isfinite()).any(), False):
+            return await _gather_and_factorize(w, squares, layout, blocks)
+        has_second_pass = decide((factor.estimate_error() > ORTHOGONALITY_TOLERANCE).any(), False)
+        factor = factor if has_second_pass else last
+    is_rounded = w.dtype != q.dtype
+    q = q @ factor.inverse
+    upper = factor.upper if needs_upper or is_rounded else None
+    if has_second_pass:
+        if passes == "auto":
+            count = layout.charged * (w.shape[-3] if blocks else 1)
+            await record_compute(layout.worker, "right factor", q.dtype, *cholesky_qr_cost(*w.shape[-2:], count))
+        # Every shard has the r x r matrices whole, for all stacks at once, so they would set its peak memory.
+        floor = factor.floor
+        del factor
+        factor, _ = await factorize(q, "gram" if passes == 2 else "gram again", floor, is_last=True)
+        q = q @ factor.inverse
+        upper = None if upper is None else factor.upper @ upper
+    if upper is None:
+        return ShardedQR(q, None, factor.keep, squares)
+    return ShardedQR(*_drop_noise(PositiveQR(q, upper, factor.keep), w.dtype, layout, blocks), squares)
 
 
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
@@ -170,11 +152,6 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
         norm = kept.flatten(start).norm(dim=-1, keepdim=True)
         keep = keep & ~find_storage_noise(lengths, norm, layout.m, layout.n, dtype).reshape(keep.shape)
     return PositiveQR(torch.where(keep, q, 0.0), mask_with_identity(keep, upper), keep)
-
-
-async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str, matrix_dim: int) -> Tensor:
-    """Return ``q^T q`` for a row-sharded ``q`` by an all-reduce. ``w`` only sets the dtype (at least float32)."""
-    return await layout.connect(layout.shards).sum(to_statistic_dtype(q.mT @ q, like=w), part, "statistics", matrix_dim)
 
 
 async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout, blocks: bool) -> ShardedQR:

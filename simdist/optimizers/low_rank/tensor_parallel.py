@@ -4,8 +4,9 @@ A worker has an ``m/F x n/T`` block of each matrix and an ``m/F x r/T`` block of
 In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends these elements per matrix:
 
 - Shards: sum P, ``2 ring(F) n/T r``, plus the right factor's communication.
-- Tensor: all-gather V and sum W, ``3 ring(T) m/F r``. Orthonormalizing P adds ``ring(T) (k + 3 r) r`` for ``rcqr`` with
-  a sketch of k rows, ``2 ring(T) r^2`` for ``cqr``, and ``2 ring(T) n/T r`` for ``householder``.
+- Tensor: all-gather V and sum W, ``3 ring(T) m/F r``. Orthonormalizing P adds ``4 ring(T) r^2`` by default,
+  ``ring(T) (k + 3 r) r`` for ``rcqr`` with a sketch of k rows, ``2 ring(T) r^2`` for ``cqr``, and ``2 ring(T) n/T r``
+  for ``householder``.
 - R replicas that exchange factors: ``2 ring(R) (m + n) r / (F T)``, because they average between the two halves of each
   sum. microsoft/dion averages the finished sums, which takes ``2 ring(R) (m/F + n/T) r``.
 """
@@ -44,7 +45,7 @@ class LowRankRule(Protocol):
     """The part of :class:`~.power_iteration.LowRankOptimizer` that determines a step's requests."""
 
     @property
-    def _timed_kernel(self) -> LeftFactorName: ...
+    def _left_method(self) -> LeftFactorName: ...
     @property
     def cqr_warmup(self) -> int: ...
     @property
@@ -89,7 +90,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     p = await average(x.mT @ basis, worker.mesh.shards, "P")
     # Dividing the tall products by rows costs as much as dividing them by matrices.
     owned = -(-stack.count // tensor.size)
-    cost = left_factor_cost(stack.shape[1], rank, rule._timed_kernel, step, rule.cqr_warmup, owned)
+    cost = left_factor_cost(stack.shape[1], rank, rule._left_method, step, rule.cqr_warmup, owned)
     await record_compute(worker, "orth", x.dtype, *cost)
     await _simulate_left_factor(rule, p, step, slices)
     await record_compute(worker, "W", dtype, matmul)
@@ -112,12 +113,16 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
 async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: StackAxis) -> None:
     """Issue the collectives that orthonormalize ``p`` [matrices, n/T, r]. Each small factorization has one owner."""
     count, rows, rank = p.shape
-    if rule._timed_kernel == "householder" or rows * tensor.axis.size <= rank:
+    if rule._left_method == "auto":
+        heights = [("gram", rank)] * 2
+    elif rule._left_method == "householder" or rows * tensor.axis.size <= rank:
         await tensor.return_from_owners(await tensor.send_to_owners(p, "P"), "P")
         return
-    sketches = rule._timed_kernel == "rcqr" or step < rule.cqr_warmup
-    heights = {"sketch": sketch_rows(rank), "gram": rank} if sketches else {"gram": rank}
-    for part, height in heights.items():
+    elif rule._left_method == "rcqr" or step < rule.cqr_warmup:
+        heights = [("sketch", sketch_rows(rank)), ("gram", rank)]
+    else:
+        heights = [("gram", rank)]
+    for part, height in heights:
         terms = to_statistic_dtype(p.new_empty(count, height, rank), like=p)
         owned = await tensor.reduce_to_owners(partial(lambda x, select: select(x), terms), part, "statistics")
         await tensor.gather_from_owners(owned[..., :rank, :], part, "statistics")
