@@ -18,4 +18,5 @@ def add_product(x: Tensor, left: Tensor, right: Tensor, beta: float, alpha: floa
     if x.ndim == 3:
         return torch.baddbmm(x, left, right, beta=beta, alpha=alpha, out=out)
     x, left, right = (one.expand(*batch, -1, -1).flatten(0, -3) for one in (x, left, right))
-    return add_product(x, left, right, beta, alpha, None if out is None else out.view(x.shape)).unflatten(0, batch)
+    flat = add_product(x, left, right, beta, alpha, None if out is None else out.view(x.shape))
+    return flat.reshape(*batch, *x.shape[-2:])

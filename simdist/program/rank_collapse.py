@@ -26,8 +26,8 @@ class RankCheck(NamedTuple):
     def read(self) -> Iterator[dict[str, Any]]:
         """Yield a report for each matrix whose update has under half the target rank."""
         ranks = self.kept.new_full(self.kept.shape, self.rank) if isinstance(self.rank, int) else self.rank
-        kept, ranks, nonzero = (x.reshape(-1, x.shape[-1])[0].tolist() for x in (self.kept, ranks, self.nonzero))
-        for name, count, rank, has_gradient in zip(self.names, kept, ranks, nonzero, strict=False):
+        columns = (x.reshape(-1, x.shape[-1])[0].tolist() for x in (self.kept, ranks, self.nonzero))
+        for name, count, rank, has_gradient in zip(self.names, *columns, strict=False):
             if has_gradient and 2 * count < rank:
                 yield {"matrix": name, "update": int(self.step), "kept": int(count), "rank": int(rank), RANK_LOSS: True}
 

@@ -1,10 +1,12 @@
 """Steps overwrite their state without changing gradients or saved states, and notice when rounding undoes them."""
 
 import copy
+import random
 import warnings
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from simdist import optimizers as rules
 from simdist.optim import OrthDion, RuleOptimizer
@@ -74,3 +76,48 @@ def test_updates_that_rounding_undoes_are_reported_once(dtype, lr, warm_up, coun
             compute_loss(model, 0, step).backward()
             optimizer.step()
     assert sum("'matrix'" in str(one.message) for one in caught) == count
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_fused_adamw_matches_torch_with_skipped_steps_experts_and_strided_weights(seed):
+    draw = random.Random(seed)
+    settings = {
+        "lr": draw.uniform(0.01, 0.1),
+        "betas": (draw.random(), draw.random()),
+        "eps": 10 ** -draw.uniform(1, 8),
+    }
+    settings["weight_decay"] = draw.random()
+    torch.manual_seed(seed)
+    values = [torch.randn(shape, dtype=torch.float64) for shape in [(4, 3)] * 3 + [(2, 4, 3)] * 2 + [(5, 2)] * 2]
+    values[-1] = values[-1].mT.contiguous().mT
+    ours, theirs = ([torch.nn.Parameter(x.clone()) for x in values] for _ in range(2))
+    optimizers = RuleOptimizer(ours, rules.AdamW(**settings)), torch.optim.AdamW(theirs, **settings)
+    for step in range(4):
+        for index, (own, other) in enumerate(zip(ours, theirs, strict=True)):
+            own.grad = other.grad = None if step == 1 and index in (1, 4, 5) else torch.randn_like(own)
+        for optimizer in optimizers:
+            optimizer.step()
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-12)
+
+
+class OperatorLog(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.names = []
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.names.append(function.overloadpacket.__name__)
+        return function(*args, **(kwargs or {}))
+
+
+@pytest.mark.parametrize("rule", [rules.OrthDion(lr=0.1, rank=3), rules.Dion(lr=0.1, rank=3), rules.Muon(lr=0.1)])
+def test_an_ordinary_step_reads_no_value_and_has_no_looped_factorization(rule):
+    weights = [torch.nn.Parameter(torch.randn(12, 8)) for _ in range(3)]
+    optimizer = RuleOptimizer(weights, rule)
+    for _ in range(3):
+        for weight in weights:
+            weight.grad = torch.randn_like(weight)
+        with OperatorLog() as log:
+            optimizer.step()
+    assert "baddbmm" in log.names
+    assert not {"_local_scalar_dense", "nonzero", "randn", "linalg_qr", "_linalg_svd"} & set(log.names)

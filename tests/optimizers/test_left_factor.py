@@ -117,6 +117,21 @@ def test_a_step_books_what_its_left_factor_costs() -> None:
     assert left_factor_cost(4, 4, "rcqr", 0, 0) == left_factor_cost(4, 4, "householder", 0, 0)
 
 
+@pytest.mark.parametrize(
+    ("rule", "method"),
+    [
+        (OrthDion(lr=0.1, rank=2), "auto"),
+        (OrthDion(lr=0.1, rank=2, right_factor="qr_raw"), "householder"),
+        (OrthDion(lr=0.1, rank=2, right_factor="block_qr", block=2, signs="raw"), "householder"),
+        (OrthDion(lr=0.1, rank=2, right_factor="qr_raw", left_factor="rcqr"), "rcqr"),
+        (AdaDionV3(lr=0.1), "householder"),
+        (AdaDionV3(lr=0.1, align_modes=True), "auto"),
+    ],
+)
+def test_methods_that_depend_on_signs_get_those_of_householder(rule, method):
+    assert rule._left_method == method
+
+
 def test_owners_draw_the_same_sketch() -> None:
     """Keyed by seed and step alone: U is the same however matrices are dealt out."""
     p = normal((4, 12, 3), 0, "p")

@@ -20,6 +20,7 @@ from simdist.optimizers.device_kernels import run_gpu_kernels
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.overrides import override
+from simdist.scenario.scenario import select_timed_rule
 from simdist.timing.compute.device_specs import PCIE, devices
 from simdist.timing.overlap import Dataflow, NoOverlap
 from tests.runs.resumed_runs import call
@@ -114,7 +115,6 @@ def test_muon_that_returns_parameters_has_owners():
     [
         ("muon", "ns_dtype", "same", "bfloat16"),
         ("dion2", "ns_dtype", "same", "bfloat16"),
-        ("orth_dion", "left_factor", "householder", "rcqr"),
     ],
 )
 def test_kernels_are_timed_for_the_device_and_leave_the_weights_alone(name, key, on_cpu, on_gpu, tmp_path):
@@ -128,6 +128,20 @@ def test_kernels_are_timed_for_the_device_and_leave_the_weights_alone(name, key,
         hashes.add(simdist.run(scenario, tmp_path / device, progress=False).summary["params_sha256"])
     assert len(hashes) == 1
     assert getattr(run_gpu_kernels(scenario.optimizer), key) == on_gpu
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({"engine.device": "cuda"}, "bfloat16"),
+        ({"engine.device": "cpu"}, "auto"),
+        ({"engine.device": "cuda", "dtype": "float64"}, "auto"),
+        ({"engine.device": "cuda", "compute.device": "cpu-core"}, "auto"),
+    ],
+    ids=str,
+)
+def test_a_run_on_a_gpu_computes_the_kernel_that_it_times(settings, expected):
+    assert select_timed_rule(make_scenario("muon", **{"compute.device": "h100"} | settings)).ns_dtype == expected
 
 
 def test_real_job_keeps_a_given_kernel():

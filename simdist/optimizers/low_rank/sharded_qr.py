@@ -126,7 +126,8 @@ async def gram_qr(
     if has_second_pass:
         if passes == "auto":
             count = layout.charged * (w.shape[-3] if blocks else 1)
-            await record_compute(layout.worker, "right factor", q.dtype, *cholesky_qr_cost(*w.shape[-2:], count))
+            cost = cholesky_qr_cost(w.shape[-2], w.shape[-1], count)
+            await record_compute(layout.worker, "right factor", q.dtype, *cost)
         # Every shard has the r x r matrices whole, for all stacks at once, so they would set its peak memory.
         floor = factor.floor
         del factor
