@@ -13,7 +13,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 PARTS = (
-    *("simgrid", "real_links", "far_links", "training", "overlap", "crossover", "sharded_jobs"),
+    *("simgrid", "real_links", "far_links", "training", "overlap", "crossover", "sharded_jobs", "streaming_jobs"),
     *("nccl_tests", "nccl_tests.calibrated"),
     *("throughputs", "published", "published_runs", "local_updates", "pipelines"),
     "tensor_parallel",

@@ -30,8 +30,12 @@ class Case(NamedTuple):
     rate: int
 
     @property
+    def mesh(self) -> tuple[int, int]:
+        return LAYOUTS[self.layout]
+
+    @property
     def file_name(self) -> str:
-        replicas, shards = LAYOUTS[self.layout]
+        replicas, shards = self.mesh
         return f"{replicas}x{shards}_{self.delay}ms_{self.rate}Mbit.yaml"
 
 

@@ -7,14 +7,27 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Protocol
 
 from analysis.fidelity.real_links.links import Hosts
-from analysis.fidelity.sharded_jobs.cases import LAYOUTS, Case
 from simdist.measurement.result_file import edit_result
 
 #: Jumbo frames, because the ranks have no core to spare for the test bed's packets.
 MTU = 9000
 ON_HOST = Path(__file__).with_name("on_host.py")
+
+
+class Case(Protocol):
+    """One launch: its replicas and shards, its links' one-way delay in ms and rate in Mbit/s, and its result's file."""
+
+    @property
+    def mesh(self) -> tuple[int, int]: ...
+    @property
+    def delay(self) -> int: ...
+    @property
+    def rate(self) -> int: ...
+    @property
+    def file_name(self) -> str: ...
 
 
 def measure_cases(scenario: Path, cases: Sequence[Case], folder: Path) -> None:
@@ -24,7 +37,7 @@ def measure_cases(scenario: Path, cases: Sequence[Case], folder: Path) -> None:
         if (folder / case.file_name).exists():
             continue
         print(f"{number} of {len(cases)}: {case.file_name}", flush=True)
-        replicas, shards = LAYOUTS[case.layout]
+        replicas, shards = case.mesh
         mesh = [f"--set=mesh.replicas={replicas}", f"--set=mesh.shards={shards}"]
         # Under real-time scheduling, gloo's threads could not preempt the training loop.
         hosts = Hosts(replicas * shards, case.rate * 1e6, delay=case.delay / 1e3, mtu=MTU, cold=False, priority=None)
