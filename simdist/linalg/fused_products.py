@@ -15,8 +15,8 @@ def add_product(x: Tensor, left: Tensor, right: Tensor, beta: float, alpha: floa
     if left.shape[:-2] != batch or left.dtype != x.dtype:
         # Stacked replicas share the product or ``x``, or 16-bit weights were widened for their decay.
         return torch.add(x if beta == 1 else beta * x, left @ right, alpha=alpha, out=out)
-    if x.ndim == 3:
-        return torch.baddbmm(x, left, right, beta=beta, alpha=alpha, out=out)
+    if x.ndim <= 3:
+        return (torch.baddbmm if batch else torch.addmm)(x, left, right, beta=beta, alpha=alpha, out=out)
     x, left, right = (one.expand(*batch, -1, -1).flatten(0, -3) for one in (x, left, right))
     flat = add_product(x, left, right, beta, alpha, None if out is None else out.view(x.shape))
     return flat.reshape(*batch, *x.shape[-2:])

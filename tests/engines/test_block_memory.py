@@ -88,9 +88,9 @@ def test_the_shards_of_a_replica_factorize_each_gram_matrix_once(monkeypatch):
     scenario = Scenario(workload=workload, optimizer=optimizer, mesh={"replicas": 2, "shards": 3})
     factorize_gram, calls = sharded_qr.factorize_gram, []
 
-    def spy(gram, **options):
+    def spy(gram, *arguments, **options):
         calls.append(gram)
-        return factorize_gram(gram, **options)
+        return factorize_gram(gram, *arguments, **options)
 
     def train():
         calls.clear()
