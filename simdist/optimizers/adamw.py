@@ -19,6 +19,8 @@ from simdist.settings import PositiveFloat
 
 #: Elements per block on a GPU. Blocks there only limit temporary memory, and each costs a dozen kernel launches.
 _DEVICE_BLOCK_ELEMENTS = 2**24
+#: Where ``simdist.optim`` runs torch's fused kernel. On a CPU it keeps a run's bits, which a coarse codec depends on.
+_FUSED_DEVICES = ("cuda",)
 
 
 class AdamWState(NamedTuple):
@@ -161,7 +163,7 @@ class _PendingMoments(NamedTuple):
         step = (state.step + 1).expand(len(state.mean), *(1,) * (state.mean.ndim - 1))
         lists = list(shards), list(self.grads), split_like(state.mean, shards), split_like(state.square, shards)
         first = shards[0]
-        has_kernel = type(first) in (Tensor, nn.Parameter) and (first.is_cuda or first.is_cpu)
+        has_kernel = type(first) in (Tensor, nn.Parameter) and first.device.type in _FUSED_DEVICES
         is_contiguous = all(x.is_contiguous() for x in (*shards, *self.grads, state.mean, state.square))
         if has_kernel and is_contiguous and type(rule).decayed is Rule.decayed:
             steps = step.flatten()[:: len(step) // len(shards)].to(first.device, torch.float32).unbind()

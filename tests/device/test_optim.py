@@ -1,4 +1,4 @@
-"""A step of ``simdist.optim`` makes the host wait at most twice."""
+"""A step of ``simdist.optim`` makes the host wait at most once."""
 
 from unittest.mock import patch
 
@@ -38,8 +38,6 @@ def count_waits(replicas, buckets):
     return stand_in.count_transfers().reads - before
 
 
-@pytest.mark.parametrize(("replicas", "buckets", "waits"), [(1, None, 1), (2, None, 1), (2, 3, 2)])
-def test_the_host_waits_for_the_guessed_branches_and_for_the_vote_of_the_buckets(
-    needs_stand_in, on_device, replicas, buckets, waits
-):
+@pytest.mark.parametrize(("replicas", "buckets", "waits"), [(1, None, 0), (2, None, 0), (2, 3, 1)])
+def test_the_host_waits_only_for_the_vote_of_the_buckets(needs_stand_in, on_device, replicas, buckets, waits):
     assert on_device(count_waits, replicas, buckets) == waits

@@ -10,6 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from simdist import optimizers as rules
 from simdist.optim import OrthDion, RuleOptimizer
+from simdist.optimizers import adamw
 from tests.optim.cases import SETTINGS, Net, compute_loss, train
 
 OPTIONS = [
@@ -79,7 +80,9 @@ def test_updates_that_rounding_undoes_are_reported_once(dtype, lr, warm_up, coun
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_fused_adamw_matches_torch_with_skipped_steps_experts_and_strided_weights(seed):
+@pytest.mark.parametrize("fused_devices", [(), ("cpu",)], ids=["plain", "fused"])
+def test_adamw_matches_torch_with_skipped_steps_experts_and_strided_weights(monkeypatch, fused_devices, seed):
+    monkeypatch.setattr(adamw, "_FUSED_DEVICES", fused_devices)
     draw = random.Random(seed)
     settings = {
         "lr": draw.uniform(0.01, 0.1),
