@@ -34,7 +34,7 @@ from analysis.benchmarks.case import (
     one_time_seconds,
     step_seconds,
 )
-from analysis.benchmarks.cases import gpu, scaling
+from analysis.benchmarks.cases import gpu, gpu_updates, scaling
 from analysis.benchmarks.cases.commands import IMPORT_TORCH
 from analysis.benchmarks.report import BLOCK, PAGES, describe_hardware, fill_page, format_cell
 from analysis.benchmarks.sides import federated_data
@@ -385,3 +385,13 @@ def test_the_gpu_case_runs_on_the_cpu_with_tiny_sizes() -> None:
     found = SILENT.measure(gpu.case(QUICK, device="cpu"))
     assert all(finding["metrics"]["Step"]["ratios"] for finding in found["findings"])
     assert os.environ.get("BENCHMARK_STARTED") is None
+
+
+@pytest.mark.bench
+@pytest.mark.usefixtures("forked_sides")
+def test_the_gpu_updates_run_on_the_cpu_with_tiny_sizes() -> None:
+    # The other rows need microsoft/dion.
+    [case] = benchmarks.select_rows({"": gpu_updates.case(QUICK, device="cpu")}, ["Muon", "AdamW"]).values()
+    for finding in SILENT.measure(case)["findings"]:
+        assert finding["metrics"]["Update"]["ratios"]
+        assert finding["metrics"]["Planned"]["values"][0] > 0
