@@ -61,11 +61,12 @@ PACKAGES = {
     # Algorithms
     "program": "",
     "linalg": "",
-    "codecs": "",
-    "exchange": "program codecs",
-    "aggregation": "program linalg codecs exchange",
-    "optimizers": "program linalg codecs exchange",
-    "workloads": "program linalg files machine",
+    "counting": "program linalg",
+    "codecs": "counting",
+    "exchange": "program counting codecs",
+    "aggregation": "program linalg counting codecs exchange",
+    "optimizers": "program linalg counting codecs exchange",
+    "workloads": "program linalg counting files machine",
     "parallelism": "program optimizers aggregation workloads",
     "schedules": "program linalg codecs aggregation optimizers parallelism workloads files",
     "contrib": "program optimizers parallelism schedules",
@@ -91,7 +92,7 @@ PACKAGES = {
     # Leaves, which a plain run does not load
     "planner": "program codecs parallelism workloads schedules communication network timing engines scenario storage "
     "runs reports loss_logs files machine",
-    "launcher": "program codecs workloads communication network timing engines ray scenario storage runs "
+    "launcher": "program counting codecs workloads communication network timing engines ray scenario storage runs "
     "reports tracking loss_logs files machine",
     "optim": "program codecs aggregation optimizers workloads parallelism schedules timing engines storage scenario "
     "planner files machine",

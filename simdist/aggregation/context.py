@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import MatmulDtype, OpClass
+from simdist.counting.counter import WATCHED_STEP
 from simdist.program import Axis, Worker
 from simdist.program.placement import UNSPLIT, Placement
 
@@ -45,7 +46,7 @@ class ReductionContext:
     name: str
     shape: tuple[int, ...]
     scatter: bool
-    step: int = 0
+    step: int = WATCHED_STEP
     lr: float = 0.0
     real: Tensor | None = None
     _full_shape: tuple[int, ...] = ()
@@ -88,7 +89,7 @@ class ReductionContext:
         work: OpClass = "elementwise",
         format: MatmulDtype = "",
     ) -> None:
-        """Record compression compute other than the encoding and decoding costs attached to messages.
+        """Declare compression compute. The operators of a method are counted, so this adds only what exceeds them.
 
         Args:
             what: human-readable label, usually the method's name.
@@ -109,7 +110,7 @@ class ReductionContext:
         )
 
     async def passes(self, what: str, x: Tensor, count: float, kernels: int) -> None:
-        """Record the cost of ``count`` elementwise passes (reads or writes) over a gradient with the dtype of ``x``."""
+        """Declare ``count`` reads or writes of a gradient with the dtype of ``x``; see :meth:`compute`."""
         await self.compute(what, count * self.numel, count * self.numel * x.dtype.itemsize, kernels)
 
     def flat(self, x: Tensor) -> Tensor:

@@ -32,9 +32,6 @@ class CoordinatewiseAggregator(RobustAggregator):
         else:
             slices = flat if link.scatter else cut(flat, members)
             arrived = await link.axis.all_to_all(slices, split_dim=-2, concat_dim=-2)
-        # Sorting the n values of each coordinate takes n log n comparisons and reads each value once.
-        steps = (members - 1).bit_length()
-        await link.compute(self.name, float(arrived.shape[-1] * members * steps), link.numel * x.dtype.itemsize, 1)
         # Sorting moves infinities to the ends and treats NaN as the largest value.
         reduced = self.middle(arrived.sort(-2).values)
         if link.scatter or link.axis.one_hop:

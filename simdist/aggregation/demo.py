@@ -13,7 +13,6 @@ from torch import Tensor
 from simdist.aggregation.blocks import BlockPartition
 from simdist.aggregation.compression import PLAIN_SIGN_SGD, Compression, ReductionContext, compressions
 from simdist.codecs.config import get_cached_codec
-from simdist.compute_types import to_matmul_dtype
 from simdist.exchange import average, gathered, senders_mean
 from simdist.settings import Fraction, PositiveInt
 
@@ -78,13 +77,6 @@ class DeMo(Compression):
         chunks, dims = blocks.split(delta), len(blocks.sides)
         kept, length = blocks.count_selected(self.k, self.pool_blocks)
         codec = get_cached_codec(f"topk(k={kept}, chunk={length}, index={self.index}, values={self.values})")
-        # Five passes: read gradient and momentum, write their sum, read it again, write the remainder.
-        await link.passes(self.name, x, 5.0, 2)
-        # Three transforms: a DCT of the momentum, and inverse DCTs of the sent and the merged coefficients. Each takes
-        # one small matmul per dimension, which reads and writes every element.
-        moved = 3 * dims * 2 * link.numel * x.dtype.itemsize
-        flops = 3 * 2.0 * link.numel * sum(blocks.sides)
-        await link.compute(self.name, flops, moved, 3 * dims, "products", to_matmul_dtype(x.dtype))
         coefficients = dct(chunks, dims).flatten(-dims)
         messages, own = await gathered(codec, coefficients.flatten(-2), link)
         merged = senders_mean(messages) if self.merge == "senders" else average(messages)

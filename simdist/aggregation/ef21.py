@@ -78,9 +78,6 @@ class EF21(Compression):
         if self.eta < 1:
             momentum = flat if first else (1 - self.eta) * momentum + self.eta * flat
         target = momentum if self.eta < 1 else flat
-        # Read the gradient and estimate, write their difference, and read and write the estimates and momentum.
-        mean_passes = 2.0 / link.axis.size if link.scatter else 2.0
-        await link.passes(self.name, x, 5.0 + mean_passes + (2.0 if self.eta < 1 else 0.0), 3)
         if first and self.start == "dense":
             mean, own = await exact_mean(get_cached_codec(native(target.dtype)), target, link)
         else:

@@ -93,11 +93,6 @@ class ErrorFeedback(Compression):
         new = link.flat(x)
         momentum = self.momentum * state.momentum + new if self.momentum else state.momentum
         p = (momentum if self.momentum else new) + (state.error if self.decay == 1 else self.decay * state.error)
-        # Five passes: read gradient and residual, write their sum, read it again, write the new residual. The momentum
-        # and the owner's slice residual add their own reads and writes.
-        owner_passes = 4.0 / link.axis.size if state.sum_error.shape[-1] and not link.axis.one_hop else 0.0
-        passes = 5.0 + (2.0 if self.momentum else 0.0) + owner_passes
-        await link.passes(self.name, x, passes, 2 + 2 * bool(owner_passes))
         sum_error = state.sum_error
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)

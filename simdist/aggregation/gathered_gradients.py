@@ -103,7 +103,7 @@ class Members:
         return means
 
     async def record_pass(self, operations: float, kernels: int, work: OpClass = "elementwise") -> None:
-        """Record one pass over all gathered gradients, at ``operations`` FLOPs per element."""
+        """Declare a pass over all gradients, at ``operations`` FLOPs per element. A schedule's are not counted."""
         if self.worker is None:
             return
         numbers = self.count * self.numbers

@@ -63,8 +63,6 @@ class MajorityVote(Compression):
     async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, MajorityVoteState]:
         momentum = self.beta * state.momentum + (1 - self.beta) * x
         flat, members = link.flat(momentum), link.axis.size
-        # Three passes: read the gradient and momentum, write the momentum.
-        await link.passes(self.name, x, 3.0, 1)
         counts_all = link.axis.one_hop
         slices = flat if link.scatter else cut(flat, 1 if counts_all else members)
         length = slices.shape[-1]

@@ -10,8 +10,6 @@ from torch import Tensor
 
 from simdist.aggregation.compression import Compression, ReductionContext, compressions
 from simdist.aggregation.matrix_view import MatrixView
-from simdist.compute_types import to_matmul_dtype
-from simdist.linalg.costs import householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
@@ -149,7 +147,6 @@ class PowerSGD(Compression):
         gradient = view.flatten(x)
         target = gradient + old.error if self.error_feedback else gradient
         matrices = view.to_matrices(target)
-        await self._record_cost(matrices, int(step) - self.start, view)
         left, right = await self._factors(matrices, old, int(step) - self.start, view)
         if not view.batch:  # an expert's gradient has a low rank whenever it receives few tokens
             directions = ((left != 0).any(-2) & (right != 0).any(-2)).sum(-1, keepdim=True)
@@ -167,22 +164,6 @@ class PowerSGD(Compression):
         kind = _StackState if view.splits_batch else PowerSGDState
         state = kind(error, kept, _replace_zero_columns(right, old.right), step)
         return result.reshape(*result.shape[: -view.dims], *link.shape), state
-
-    async def _record_cost(self, target: Tensor, step: int, view: MatrixView) -> None:
-        (m, n), rank, width = target.shape[-2:], self.rank, target.dtype.itemsize
-        link = view.link
-        count = math.prod(view.batch)
-        format = to_matmul_dtype(target.dtype)
-        if self.error_feedback:
-            # Six passes: read gradient and residual, write their sum, read it and its approximation, write the
-            # residual.
-            await link.passes(self.name, target, 6.0, 2)
-        # D Q, D^T P and P Q^T (``alternate`` skips one of the first two). Each reads or writes the full matrix.
-        products = 2 if self.alternate else 3
-        moved = count * products * (m * n + (m + n) * rank) * width
-        await link.compute(self.name, count * products * 2.0 * m * n * rank, moved, products, "products", format)
-        qr = householder_qr_cost((view.columns if self.alternate and step % 2 == 0 else view.rows).length, rank, count)
-        await link.compute(self.name, qr.flops, qr.numbers * width, qr.kernels, "factorisation", format)
 
     async def _factors(
         self, target: Tensor, state: PowerSGDState, step: int, view: MatrixView

@@ -13,7 +13,6 @@ from simdist.aggregation.aggregation import Aggregation, AggregationResult, Redu
 from simdist.aggregation.compression import PLAIN_SGD
 from simdist.aggregation.context import ReductionContext
 from simdist.errors import InputError
-from simdist.program import together
 from simdist.settings import Fraction, NonNegativeInt
 
 
@@ -67,8 +66,6 @@ class RobustAggregator(Aggregation):
         momenta = {name: state.momentum for name, state in states.items()}
         if self.beta:
             momenta = {name: self.beta * momenta[name] + (1 - self.beta) * x for name, x in gradients.items()}
-            # Three passes: read the gradient and momentum, write the momentum.
-            await together(*(links[name].passes(self.name, x, 3.0, 1) for name, x in momenta.items()))
         last = {name: state.last for name, state in states.items()}
         means = await self.agreed(momenta if self.beta else gradients, last, links)
         new_last = means if self.keeps_last else last

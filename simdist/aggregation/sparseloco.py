@@ -73,8 +73,6 @@ class SparseLoCo(Compression):
         kept, length = blocks.count_selected(self.k, self.pool_blocks)
         codec = get_cached_codec(f"sparseloco(k={kept}, chunk={length})")
         error = self.decay * state.error + x
-        # Five passes: read gradient and residual, write their sum, read it again, write the new residual.
-        await link.passes(self.name, x, 5.0, 2)
         cut = blocks.split(error)
         messages, own = await gathered(codec, cut.flatten(-1 - len(blocks.sides)), link)
         merged = senders_mean(messages) if self.merge == "senders" else average(messages)

@@ -56,8 +56,6 @@ class TouchedRows(Compression):
 
     async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
         table = x.flatten(1 - len(link.shape))
-        # One pass finds the rows, and one writes the dense result.
-        await link.passes(self.name, x, 2.0, 4)
         indices = await _find_union(table, link)
         rows = table.index_select(-2, indices).flatten(-2)
         if self.codec is None:

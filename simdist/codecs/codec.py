@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import cache, cached_property
 from typing import Any, ClassVar, Literal, Protocol, TypeAlias
 
@@ -19,6 +19,8 @@ from torch import Tensor
 
 from simdist.codecs.noise_source import NoiseSource, draw_on_device
 from simdist.compute_types import CodingCost
+from simdist.counting.codecs import count_coding
+from simdist.counting.counter import is_counting
 from simdist.errors import InputError
 from simdist.settings import Settings, describe_first_error
 from simdist.settings.registry import Registry, get_import_path, parse_call
@@ -105,6 +107,7 @@ class Codec(Settings, ABC):
     reduction: ClassVar[Literal["sum", "two_shot", "gather"]] = "two_shot"
     pointwise: ClassVar[bool] = False
     random: ClassVar[Literal["no", "own", "shared"]] = "no"
+    _has_fixed_size: ClassVar[bool] = True
 
     @abstractmethod
     def encode(self, x: Tensor, noise: Noise) -> Payload:
@@ -184,7 +187,7 @@ class Codec(Settings, ABC):
 
         Output shapes are cached by the inputs' shapes and dtypes and by ``options``, the call's non-tensor arguments.
         """
-        if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
+        if self.pointwise or not inputs or not all(x.is_meta for x in inputs) or is_counting():
             return call()
         key = options, *((x.shape, x.dtype) for x in inputs)
         if (known := self._meta_outputs.get(key)) is not None:
@@ -195,21 +198,39 @@ class Codec(Settings, ABC):
         return outputs
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        """Return the FLOPs, memory traffic and kernel launches of encoding vectors whose sizes are given by ``sent``.
+        """Return the least FLOPs, memory traffic and kernel launches of encoding vectors with the sizes in ``sent``.
 
-        The default is one kernel that reads the input and writes the output. Override this if the codec reads its input
-        more than once or launches more kernels. It is not called for lossless codecs (see :func:`encoding`).
+        The operators of :meth:`encode` are counted, so override this only for work outside PyTorch. The default is one
+        kernel that reads the input and writes the output. It is not called for lossless codecs.
         """
         return CodingCost(sent.numbers, sent.plain_bytes + sent.payload_bytes, 1)
 
     def decode_cost(self, received: Messages) -> CodingCost:
-        """Return the FLOPs, memory traffic and kernel launches of decoding vectors with the sizes in ``received``.
+        """Return the least FLOPs, memory traffic and kernel launches of decoding the vectors ``received``.
 
         The default is one kernel that reads the encoded data and writes the output. With ``received.summed``, only the
         vectors' sum is written, as in fused kernels like DeepSpeed's ``dequant_reduce``.
         """
         written = received.plain_bytes // (received.count if received.summed else 1)
         return CodingCost(received.numbers, received.payload_bytes + written, 1)
+
+    def estimate_cost(self, messages: Messages, encodes: bool) -> CodingCost:
+        """Return the counted cost of encoding or decoding, with each amount raised to any that the class declares.
+
+        Raises InputError if the declared cost is invalid.
+        """
+        method = "encode_cost" if encodes else "decode_cost"
+        counted = count_coding(self, messages.length, messages.dtype, self._has_fixed_size)[not encodes]
+        if counted is None:
+            return _validate_cost(self, method, getattr(self, method)(messages))
+        # The payload is read or written once, and so is the sum of messages that are decoded together.
+        repeated = counted.memory_bytes + messages.payload
+        plain = 0 if encodes else messages.plain_bytes // (messages.count if messages.summed else 1)
+        cost = CodingCost(messages.count * counted.flops, messages.count * repeated + plain, max(1, counted.kernels))
+        if getattr(type(self), method) is getattr(Codec, method):
+            return cost
+        declared = _validate_cost(self, method, getattr(self, method)(messages))
+        return CodingCost(*map(max, astuple(cost), astuple(declared), strict=True))
 
     def lossless(self, dtype: torch.dtype) -> bool:
         """Return whether values of ``dtype`` are decoded unchanged, which allows summing them before encoding."""
@@ -269,7 +290,7 @@ def encoding(codec: Codec, sent: Messages) -> CodingCost | None:
     """
     if codec.lossless(sent.dtype):
         return None
-    return _validate_cost(codec, "encode_cost", codec.encode_cost(sent), sent.numbers)
+    return replace(codec.estimate_cost(sent, encodes=True), numbers=sent.numbers)
 
 
 def decoding(codec: Codec, received: Messages) -> CodingCost | None:
@@ -282,14 +303,14 @@ def decoding(codec: Codec, received: Messages) -> CodingCost | None:
             return None
         output_bytes = received.plain_bytes // received.count
         return CodingCost(received.numbers, received.payload_bytes + output_bytes, 1, received.numbers)
-    return _validate_cost(codec, "decode_cost", codec.decode_cost(received), received.numbers)
+    return replace(codec.estimate_cost(received, encodes=False), numbers=received.numbers)
 
 
-def _validate_cost(codec: Codec, method: str, cost: Any, numbers: int) -> CodingCost:
+def _validate_cost(codec: Codec, method: str, cost: Any) -> CodingCost:
     if isinstance(cost, CodingCost) and all(
         0 <= each < float("inf") for each in (cost.flops, cost.memory_bytes, cost.kernels)
     ):
-        return replace(cost, numbers=numbers)
+        return cost
     raise InputError(f"{codec.name}.{method}: got {cost!r}; expected a CodingCost with finite, non-negative amounts")
 
 

@@ -11,8 +11,9 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.codecs.codec import Messages, Noise, codecs
+from simdist.codecs.sparse import TopK
 from simdist.codecs.symbol_coding import SYMBOL_CODES, Symbols, read_integers, write_integers
-from simdist.codecs.topk_selection import TopKChunks, selection_cost, topk_indices
+from simdist.codecs.topk_selection import TopKChunks, topk_indices
 from simdist.codecs.variable_length import VariableLengthCodec
 from simdist.compute_types import CodingCost
 from simdist.settings import IterationCount, PositiveFraction, PositiveInt
@@ -82,12 +83,13 @@ class FedZipCodec(VariableLengthCodec):
         return torch.from_numpy(centroids.take(symbols)).to(data.device, dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
-        # Each of Lloyd's iterations reads the message and compares it with every centroid. Coding takes one more pass.
+        # NumPy's work is not counted. Each of Lloyd's iterations reads the message and compares it with every centroid.
+        # Coding takes one more pass.
         passes = self.iterations + 1
         cost = CodingCost(
             passes * self.clusters * sent.numbers, passes * sent.plain_bytes + sent.payload_bytes, 2 * passes
         )
-        return cost if self.fraction == 1 else cost + selection_cost(sent, None)
+        return cost if self.fraction == 1 else cost + TopK(fraction=self.fraction).estimate_cost(sent, encodes=True)
 
     def _quantize(self, x: Tensor) -> tuple[NDArray[np.float64], Symbols]:
         """Prune and cluster a message, and return the centroids and each element's cluster."""

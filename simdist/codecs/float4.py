@@ -8,17 +8,15 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.quantization_scales import (
     Rounding,
     compute_scale,
     divide_by_scale,
     merge_buckets,
-    peak_cost,
     round_to_integers,
     split_buckets,
 )
-from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 #: Code 0 is zero, and a code c from 1 to 7 is 2^(c - 1) times the scale. The fourth bit is the sign.
@@ -64,6 +62,3 @@ class Float4(Codec):
         magnitudes = ((1 << codes % _SIGN_BIT) >> 1).to(dtype)
         rows = split_buckets(torch.where(codes < _SIGN_BIT, magnitudes, -magnitudes), self.bucket)
         return merge_buckets(rows * scales.to(dtype).unsqueeze(-1), length)
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, self.bucket)

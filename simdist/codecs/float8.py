@@ -8,17 +8,15 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.quantization_scales import (
     Rounding,
     compute_scale,
     divide_by_scale,
     merge_buckets,
-    peak_cost,
     round_to_integers,
     split_buckets,
 )
-from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 
@@ -56,9 +54,6 @@ class Float8(Codec, ABC):
         stored, scales = payload
         rows = split_buckets(stored.to(dtype), self.block or length)
         return merge_buckets(rows * scales.to(dtype).unsqueeze(-1), length)
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, self.block)
 
     def _quantum(self, z: Tensor) -> Tensor:
         """Return the spacing of representable values around each element, which is an exact power of two."""

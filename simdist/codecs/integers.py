@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.deterministic_sum import tree_sum
 from simdist.codecs.quantization_scales import (
     Rounding,
@@ -17,11 +17,9 @@ from simdist.codecs.quantization_scales import (
     compute_scale,
     divide_by_scale,
     merge_buckets,
-    peak_cost,
     round_to_integers,
     split_buckets,
 )
-from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 
@@ -61,9 +59,6 @@ class IntegerCodec(Codec, ABC):
         stored, scales = payload
         rows = split_buckets(self._codes(stored, length).to(dtype), self.bucket)
         return merge_buckets(rows * scales.to(dtype).unsqueeze(-1), length)
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, self.bucket)
 
     def _stored(self, codes: Tensor) -> Tensor:
         if self.bits < 8:

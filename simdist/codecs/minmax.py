@@ -9,9 +9,8 @@ from pydantic import Field
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.quantization_scales import divide_by_scale, merge_buckets, peak_cost, split_buckets
-from simdist.compute_types import CodingCost
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
+from simdist.codecs.quantization_scales import divide_by_scale, merge_buckets, split_buckets
 from simdist.settings import PositiveInt
 
 
@@ -52,6 +51,3 @@ class MinMax(Codec):
         stored, center, step = payload
         levels = split_buckets(unpack(stored, self.bits, length).float(), self.bucket) - (2**self.bits - 1) / 2
         return merge_buckets(levels * step.unsqueeze(-1) + center.unsqueeze(-1), length).to(dtype)
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, self.bucket)

@@ -7,10 +7,9 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.noise_source import draw_on_device
-from simdist.codecs.quantization_scales import Rounding, peak_cost
-from simdist.compute_types import CodingCost
+from simdist.codecs.quantization_scales import Rounding
 
 #: A code c from 1 to _TOP represents 2^(highest - _TOP + c). Code 0 represents zero.
 _TOP = 127
@@ -62,6 +61,3 @@ class Natural(Codec):
         codes, highest = (stored & _TOP).int(), exponent.int()
         powers = torch.where(codes == 0, 0, torch.exp2((highest - _TOP + codes).to(dtype)))
         return torch.where(highest == _DIVERGED, torch.nan, torch.where(stored > _TOP, -powers, powers))
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, None)

@@ -8,17 +8,13 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.codecs.codec import Messages, Noise
+from simdist.codecs.codec import Noise
 from simdist.codecs.noise_source import draw_on_device
-from simdist.compute_types import CodingCost
 
 ScaleFormat = Literal["fp32", "bf16"]
 Rounding = Literal["stochastic", "nearest"]
 
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
-
-#: Elements that one GPU thread block can keep on chip while finding their maximum (64 KiB in float32).
-THREAD_BLOCK_ELEMENTS = 2**14
 
 
 def split_buckets(x: Tensor, bucket: int) -> Tensor:
@@ -49,16 +45,6 @@ def compute_scale(peak: Tensor, top: float, scale_format: ScaleFormat) -> Tensor
     peak = peak.double()
     scale = (peak / top).to(dtype)
     return scale.nextafter(scale.masked_fill(scale.double() * top < peak, torch.inf))
-
-
-def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
-    """Return the cost of finding the maximum of each bucket, or of each message if ``bucket`` is None.
-
-    The cost is zero if a bucket fits in one thread block of the encoding kernel. Otherwise it is one extra read of all
-    elements.
-    """
-    fits_on_chip = min(bucket or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS
-    return CodingCost() if fits_on_chip else CodingCost(sent.numbers, sent.plain_bytes, 1)
 
 
 def divide_by_scale(rows: Tensor, scale: Tensor) -> Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from math import prod
 from typing import ClassVar, Literal
 
@@ -44,11 +45,10 @@ class Segmented(Codec):
         noise = _split_noise(noise, payload[0].ndim - 1)
         return self.inner.from_wire(segments, length // self.count, dtype, noise).flatten(-2)
 
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return self.inner.encode_cost(sent)
-
-    def decode_cost(self, received: Messages) -> CodingCost:
-        return self.inner.decode_cost(received)
+    def estimate_cost(self, messages: Messages, encodes: bool) -> CodingCost:
+        own = replace(messages, length=messages.length // self.count, payload=messages.payload / self.count)
+        cost = self.inner.estimate_cost(own, encodes)
+        return CodingCost(self.count * cost.flops, self.count * cost.memory_bytes, cost.kernels)
 
     def lossless(self, dtype: torch.dtype) -> bool:
         return self.inner.lossless(dtype)

@@ -10,16 +10,14 @@ from pydantic import AfterValidator
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.quantization_scales import (
     ScaleFormat,
     compute_scale,
     divide_by_scale,
     merge_buckets,
-    peak_cost,
     split_buckets,
 )
-from simdist.compute_types import CodingCost
 from simdist.settings import PositiveInt
 
 
@@ -75,9 +73,6 @@ class ShiftedLattice(Codec):
         rows = split_buckets(unpack(stored, self.bits, length).to(dtype) - top, self.bucket)
         scales = scales.to(dtype)
         return merge_buckets((rows + _shift(scales.shape, noise, scales)) * scales.unsqueeze(-1), length)
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return super().encode_cost(sent) + peak_cost(sent, self.bucket)
 
 
 def _shift(shape: Sequence[int], noise: Noise, like: Tensor) -> Tensor:

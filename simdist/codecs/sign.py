@@ -8,9 +8,8 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.deterministic_sum import tree_sum
-from simdist.compute_types import CodingCost
 
 
 @codecs.register("sign")
@@ -59,7 +58,3 @@ class Sign(Codec):
         negative, scale = payload
         # On a CPU, ``torch.where`` takes several times as long.
         return (1 - 2 * unpack(negative, 1, length).view(torch.int8)).to(dtype).mul_(scale.to(dtype))
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        # A separate kernel computes the norm first.
-        return super().encode_cost(sent) + CodingCost(sent.numbers, sent.plain_bytes, 1)

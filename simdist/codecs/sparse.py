@@ -11,9 +11,9 @@ from pydantic import model_validator
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
-from simdist.codecs.topk_selection import SECTOR_BYTES, TopKChunks, scatter_cost, selection_cost, topk_indices
-from simdist.compute_types import CodingCost
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
+from simdist.codecs.topk_selection import TopKChunks, topk_indices
+from simdist.counting.counter import call_uncounted
 from simdist.settings import PositiveFraction, PositiveInt
 
 ValueFormat = Literal["fp32", "bf16", "fp16", "fp64"]
@@ -103,12 +103,6 @@ class TopK(SparseCodec):
             positions = unpack(positions, chunks.position_bits, chunks.total)
         return chunks.scatter(values.to(dtype), positions)
 
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        return selection_cost(sent, self.chunk)
-
-    def decode_cost(self, received: Messages) -> CodingCost:
-        return scatter_cost(received, self._chunks(received.length).total)
-
     def _chunks(self, length: int) -> TopKChunks:
         return TopKChunks.of(length, self.chunk, self.fraction, self.k)
 
@@ -159,17 +153,10 @@ class RandomK(SparseCodec):
         # The sum is already sparse and rescaled, so only the cast remains.
         return self.cast_values(total).to(total.dtype)
 
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        # Draw the indices and read only the selected elements.
-        return CodingCost(sent.numbers, sent.payload_bytes + SECTOR_BYTES * sent.count * self._kept(sent.length), 2)
-
-    def decode_cost(self, received: Messages) -> CodingCost:
-        return scatter_cost(received, self._kept(received.length))
-
     def _kept(self, length: int) -> int:
         return TopKChunks.of(length, None, self.fraction, self.k).total
 
     def _positions(self, shape: Sequence[int], noise: Noise, device: torch.device) -> Tensor:
         kept = self._kept(shape[-1])
-        # The top-k indices of i.i.d. uniform samples are a uniformly random subset.
-        return topk_indices(noise(shape).to(device), kept).expand(*shape[:-1], kept)
+        # The top-k indices of i.i.d. uniform samples are a uniformly random subset, which a kernel draws directly.
+        return call_uncounted(lambda: topk_indices(noise(shape).to(device), kept)).expand(*shape[:-1], kept)

@@ -9,10 +9,9 @@ from pydantic import AfterValidator, model_validator
 from torch import Tensor
 
 from simdist.codecs.bit_packing import pack, unpack
-from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.codec import Codec, Noise, Payload, codecs
 from simdist.codecs.deterministic_sum import tree_sum
-from simdist.codecs.topk_selection import TopKChunks, scatter_cost, selection_cost
-from simdist.compute_types import CodingCost
+from simdist.codecs.topk_selection import TopKChunks
 from simdist.settings import PositiveInt
 
 #: Number of quantization bins (2 bits per value), and the code of the bin centered on the mean.
@@ -90,15 +89,6 @@ class SparseLoCo(Codec):
         mean, bins = statistics[..., :1].to(dtype), statistics[..., 2:].to(dtype)
         values = mean + bins.gather(-1, unpack(codes, 2, chunks.total).long())
         return chunks.scatter(values, unpack(positions, 12, chunks.total))
-
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        # One pass over the kept values (4 bytes each) for the mean, the deviation, the codes and each bin mean.
-        passes = 3 + _BINS
-        kept = sent.count * self._chunks(sent.length).total
-        return selection_cost(sent, self.chunk) + CodingCost(passes * kept, passes * 4 * kept, passes)
-
-    def decode_cost(self, received: Messages) -> CodingCost:
-        return scatter_cost(received, self._chunks(received.length).total)
 
     def _chunks(self, length: int) -> TopKChunks:
         return TopKChunks.of(length, self.chunk, 1.0, self.k)

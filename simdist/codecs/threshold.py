@@ -12,9 +12,9 @@ from simdist.codecs.codec import Messages, Noise, codecs
 from simdist.codecs.deterministic_sum import tree_sum
 from simdist.codecs.passthrough import to_bytes
 from simdist.codecs.sparse import VALUE_DTYPES, ValueFormat, cast_saturating
-from simdist.codecs.topk_selection import scatter_cost
 from simdist.codecs.variable_length import VariableLengthCodec
 from simdist.compute_types import CodingCost
+from simdist.counting.counter import SECTOR_BYTES
 from simdist.settings import NonNegativeFloat
 
 _INDEX_DTYPE = torch.int32
@@ -72,13 +72,11 @@ class Threshold(VariableLengthCodec):
             result.scatter_(0, indices, data[:split].view(value_dtype).to(dtype))
         return result
 
-    def encode_cost(self, sent: Messages) -> CodingCost:
-        # One pass counts the kept elements and one compacts them. A relative threshold needs another before those.
-        passes = 2 if self.absolute is not None else 3
-        return CodingCost(passes * sent.numbers, passes * sent.plain_bytes + sent.payload_bytes, passes)
-
     def decode_cost(self, received: Messages) -> CodingCost:
-        return scatter_cost(received, self._count_kept(int(received.payload)))
+        # Each kept element is scattered into zeros, which messages that are summed share.
+        kept = received.count * self._count_kept(int(received.payload))
+        zeros = received.plain_bytes // (received.count if received.summed else 1)
+        return CodingCost(kept, zeros + received.payload_bytes + 2 * SECTOR_BYTES * kept, 2)
 
     def _count_kept(self, size: int) -> int:
         return size // (VALUE_DTYPES[self.values].itemsize + _INDEX_DTYPE.itemsize)

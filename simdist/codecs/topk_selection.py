@@ -1,4 +1,4 @@
-"""Deterministic chunked top-k selection, the scatter that inverts it, and their compute costs."""
+"""Deterministic chunked top-k selection, and the scatter that inverts it."""
 
 from __future__ import annotations
 
@@ -8,19 +8,6 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
-
-from simdist.codecs.codec import Messages
-from simdist.codecs.quantization_scales import THREAD_BLOCK_ELEMENTS
-from simdist.compute_types import CodingCost
-
-#: Bytes moved by a random access to one element, since GPU memory is accessed in sectors.
-SECTOR_BYTES = 32
-#: Kernel launches of torch.topk: three for each of four radix digits, a count, two scans of two, a fill and a gather.
-_RADIX_KERNELS = 19
-#: Effective operations per element for one radix counting or gather pass, where thread blocks share their counters.
-#: Fitted to top-k of 1e9 float32 in 25.6 ms on an H20 (pytorch/pytorch#164459) and of 1e9 float16 in 11.3 ms on an L20
-#: (pytorch/pytorch#167462).
-RADIX_OPS_PER_ELEMENT = 110
 
 
 @dataclass(frozen=True)
@@ -97,31 +84,6 @@ class TopKChunks:
         return x.scatter_(-1, positions.long() + starts[: self.total], values)
 
 
-def selection_cost(sent: Messages, chunk: int | None) -> CodingCost:
-    """Return the cost of top-k selection within each chunk, or within each message if ``chunk`` is None.
-
-    The model follows ``torch.topk`` on a GPU (the multi-block path in ``TensorTopK.cu``): magnitudes are written first,
-    then read once per 8-bit radix digit and once more for the gather. A chunk that fits in one thread block is read
-    only once.
-    """
-    width = sent.dtype.itemsize
-    operations = sent.numbers * (width + 1) * RADIX_OPS_PER_ELEMENT
-    if min(chunk or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS:
-        return CodingCost(operations, sent.plain_bytes + sent.payload_bytes, 1)
-    moved = sent.plain_bytes + sent.numbers * width * (2 + width)
-    return CodingCost(operations, moved + sent.payload_bytes, 1 + _RADIX_KERNELS + 1)
-
-
-def scatter_cost(received: Messages, kept: int) -> CodingCost:
-    """Return the cost of scattering ``kept`` elements per message into a zero-filled output.
-
-    If the messages are summed, they share one output that is zeroed once.
-    """
-    zeros = received.plain_bytes // (received.count if received.summed else 1)
-    scattered = received.count * kept
-    return CodingCost(scattered, zeros + received.payload_bytes + 2 * SECTOR_BYTES * scattered, 2)
-
-
 def topk_indices(x: Tensor, k: int) -> Tensor:
     """Return the sorted indices ``[..., k]`` of the k largest magnitudes, breaking ties by lowest index.
 
@@ -129,7 +91,7 @@ def topk_indices(x: Tensor, k: int) -> Tensor:
     """
     if x.is_meta:
         # nonzero() has a data-dependent shape, so it cannot run on the meta tensors of a dry run.
-        return x.new_empty((*x.shape[:-1], k), dtype=torch.int64)
+        return x.abs().topk(k, sorted=False).indices
     magnitudes = x.abs().nan_to_num(torch.inf, torch.inf)
     threshold = magnitudes.topk(k, sorted=False).values.amin(-1, keepdim=True)
     above, equal = magnitudes > threshold, magnitudes == threshold

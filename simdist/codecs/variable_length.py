@@ -32,6 +32,7 @@ class VariableLengthCodec(Codec, ABC):
     """
 
     reduction: ClassVar[Literal["sum", "two_shot", "gather"]] = "gather"
+    _has_fixed_size: ClassVar[bool] = False
 
     expected_ratio: PositiveFloat | None = None
 

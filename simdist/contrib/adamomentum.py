@@ -38,7 +38,6 @@ class AdaMomentum(Rule):
     eps: PositiveFloat = 1e-16
 
     elementwise: ClassVar[bool] = True
-    operations: ClassVar[float] = 14.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         mean, square = (start_average(x, beta) for beta in self.betas)

@@ -1,6 +1,6 @@
 """Clipping as an online estimate of the median gradient."""
 
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import model_validator
@@ -42,8 +42,6 @@ class MedianClip(Rule):
     distance: Literal["l2", "l1", "huber"] = "l2"
     tau: PositiveFloat = 0.111
     mu: PositiveFloat = 0.5
-
-    operations: ClassVar[float] = 7.0
 
     @model_validator(mode="after")
     def _reject_unused_mu(self) -> MedianClip:

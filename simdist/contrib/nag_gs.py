@@ -37,7 +37,6 @@ class NAGGS(Rule):
     gamma: PositiveFloat = 1.0
 
     elementwise: ClassVar[bool] = True
-    operations: ClassVar[float] = 6.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         return _State(torch.zeros_like(x))

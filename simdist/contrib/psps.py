@@ -58,7 +58,6 @@ class PSPS(Rule):
     penalty: PositiveFloat = 0.01
 
     needs_closure: ClassVar[bool] = True
-    operations: ClassVar[float] = 11.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         zeros = torch.zeros_like(x, dtype=torch.promote_types(x.dtype, torch.float32))

@@ -1,7 +1,7 @@
 """SGD-SaI: learning rate scaling at initialization."""
 
 import math
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -44,8 +44,6 @@ class SGDSaI(Rule):
     name: str = "sgd_sai"
     momentum: Decay = 0.9
     eps: PositiveFloat = 1e-8
-
-    operations: ClassVar[float] = 6.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         dims = len(stack.shape)

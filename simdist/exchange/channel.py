@@ -8,6 +8,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from simdist.counting.counter import WATCHED_STEP
 from simdist.program import Axis, Worker
 
 
@@ -49,7 +50,7 @@ class MeanChannel:
     axis: Axis
     worker: Worker
     key: str
-    step: int
+    step: int = WATCHED_STEP
     real: Tensor | None = None
     scatter: bool = False
 

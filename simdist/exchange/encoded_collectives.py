@@ -17,7 +17,9 @@ needs. For codecs whose size depends on the data, see :mod:`simdist.exchange.var
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -26,6 +28,8 @@ from torch.nn.functional import pad
 from simdist.codecs import (
     Codec,
     Messages,
+    Noise,
+    Payload,
     VariableLengthCodec,
     decoding,
     encoding,
@@ -35,6 +39,7 @@ from simdist.codecs import (
     to_bytes,
 )
 from simdist.compute_types import CodingCost
+from simdist.counting.counter import call_uncounted
 from simdist.exchange.channel import Channel
 from simdist.exchange.codec_rng import receiver_noise, sender_noise
 from simdist.exchange.costs import adding, coded, encoded
@@ -55,18 +60,27 @@ async def gathered(
         The decoded messages of all ranks, ``[..., ranks, length]``, and this worker's own, ``[..., length]``.
     """
     length = x.shape[-1]
-    payload = codec.to_wire(x, sender_noise(codec, channel, part))
+    payload = _encode(codec, x, channel, part)
     if isinstance(codec, VariableLengthCodec):
-        own = codec.from_wire(payload, length, x.dtype, sender_noise(codec, channel, part))
+        own = _decode(codec, payload, x, partial(sender_noise, codec, channel, part))
         arrived = await gather_payloads(channel.axis, codec, payload, length, x.dtype, summed=summed, part=part)
-        return codec.from_wire(arrived, length, x.dtype, receiver_noise(codec, channel, what=part)), own
+        return _decode(codec, arrived, x, partial(receiver_noise, codec, channel, what=part)), own
     sent = to_bytes(payload)
     message = Messages(length, x.dtype, sent.shape[-1])
     axis = coded(channel.axis, codec, message, replace(message, count=channel.axis.size, summed=summed))
     data = await axis.all_gather(sent.unsqueeze(-2), -2, part=part, wire="packed")
-    whole = codec.from_wire(from_bytes(data, payload), length, x.dtype, receiver_noise(codec, channel, what=part))
+    whole = _decode(codec, from_bytes(data, payload), x, partial(receiver_noise, codec, channel, what=part))
     # Selecting is faster than decoding again. A copy lets the caller free the other ranks' messages.
     return whole, _select_own(whole, channel).clone(memory_format=torch.contiguous_format)
+
+
+def _encode(codec: Codec, x: Tensor, channel: Channel, part: str = "", slices: bool = False) -> Payload:
+    # The collective is charged for encoding and decoding.
+    return call_uncounted(lambda: codec.to_wire(x, sender_noise(codec, channel, part), slices), [x])
+
+
+def _decode(codec: Codec, payload: Payload, like: Tensor, noise: Callable[[], Noise]) -> Tensor:
+    return call_uncounted(lambda: codec.from_wire(payload, like.shape[-1], like.dtype, noise()), payload)
 
 
 def _select_own(messages: Tensor, channel: Channel) -> Tensor:
@@ -91,17 +105,17 @@ async def dealt(codec: Codec, x: Tensor, channel: Channel, whole: bool = False) 
         The slices received from all ranks, ``[..., ranks, length]``, and this worker's own decoded slices.
     """
     length = x.shape[-1]
-    payload = codec.to_wire(x, sender_noise(codec, channel), slices=whole)
-    own = codec.from_wire(payload, length, x.dtype, sender_noise(codec, channel))
-    noise = receiver_noise(codec, channel, slices=x.shape[-2])
+    payload = _encode(codec, x, channel, slices=whole)
+    own = _decode(codec, payload, x, partial(sender_noise, codec, channel))
+    noise = partial(receiver_noise, codec, channel, slices=x.shape[-2])
     if isinstance(codec, VariableLengthCodec):
         arrived = await scatter_payloads(channel.axis, codec, payload, length, x.dtype, summed=True)
-        return codec.from_wire(arrived, length, x.dtype, noise), own
+        return _decode(codec, arrived, x, noise), own
     sent = to_bytes(payload)
     slices = Messages(length, x.dtype, sent.shape[-1], count=x.shape[-2])
     axis = coded(channel.axis, codec, slices, replace(slices, summed=True))
     data = await axis.all_to_all(sent, split_dim=-2, concat_dim=-2, wire="packed")
-    return codec.from_wire(from_bytes(data, payload), length, x.dtype, noise), own
+    return _decode(codec, from_bytes(data, payload), x, noise), own
 
 
 async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False) -> tuple[Tensor, Tensor]:
@@ -118,8 +132,8 @@ async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False)
         The mean, ``[..., length]``, and this worker's own decoded message (all its slices if the channel scatters).
     """
     length, members = x.shape[-1], channel.axis.size
-    payload = codec.to_wire(x, sender_noise(codec, channel))
-    own = codec.from_wire(payload, length, x.dtype, sender_noise(codec, channel))
+    payload = _encode(codec, x, channel)
+    own = _decode(codec, payload, x, partial(sender_noise, codec, channel))
     sum_dtype = x.dtype if exact else codec.sum_dtype(x.dtype)
     size = payload_bytes(payload, payload[0].shape[:-1].numel())
     sent = Messages(length, x.dtype, size, count=members if channel.scatter else 1)
@@ -161,7 +175,7 @@ async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False)
             axis = encoded(channel.axis, codec.label, adding(1, mean.shape[-1], tensor.dtype, sum_dtype), decode)
             means = await axis.all_gather(mean.to(tensor.dtype).unsqueeze(-2), -2, part="sum", wire="packed")
             parts.append(uncut(means, count))
-    return codec.from_wire(tuple(parts), length, x.dtype, receiver_noise(codec, channel)), own
+    return _decode(codec, tuple(parts), x, partial(receiver_noise, codec, channel)), own
 
 
 async def returned(slice_mean: Tensor, length: int, channel: Channel, decode: CodingCost | None = None) -> Tensor:

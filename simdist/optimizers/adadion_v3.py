@@ -8,16 +8,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.costs import matmul_cost
+from simdist.counting.counter import time_matmuls_as
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.adadion import COLNORM_SETTINGS
 from simdist.optimizers.base import Decay, ParameterStates, Rule, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.adaptive_rank import (
     AdaptiveRankOptimizer,
     AdaptiveState,
     RankChange,
-    norms_cost,
     reduce_squares,
 )
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
@@ -25,7 +23,7 @@ from simdist.optimizers.low_rank.mode_persistence import COSINE_EPS, ModeHistory
 from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.rank_controller import active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
-from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.spectral import AuxiliarySetting, Scale, make_default_auxiliary
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
@@ -176,9 +174,8 @@ class AdaDionV3(AdaptiveRankOptimizer):
         self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, active: Tensor
     ) -> ModeHistory:
         """Return the gradient's direction along each column of the left factor, and how stable it is over steps."""
-        cost = matmul_cost(stack.rows, seen.u.shape[-1], stack.shape[1], count_charged_matrices(stack, worker))
-        await record_compute(worker, "modes", self.multiplies_in(seen.gradient), cost)
-        q = seen.gradient @ seen.u
+        with time_matmuls_as(self.multiplies_in(seen.gradient)):
+            q = seen.gradient @ seen.u
         if self.syncs_replicas(stack.shape, stack.mesh):
             q = await StackAxis.over_replicas(stack, worker).mean(q, "modes")
         before, persistence = state.direction, state.persistence
@@ -195,7 +192,6 @@ class AdaDionV3(AdaptiveRankOptimizer):
         return ModeHistory(q / lengths.unsqueeze(-2).to(q.dtype), persistence, left, state.rank > 0)
 
     async def _clip_buffer(self, limit: float, stack: Stack, worker: Worker, grad: Tensor, buffer: Tensor) -> Tensor:
-        await record_compute(worker, "limit", buffer.dtype, norms_cost(stack, worker))
         parts = (buffer, grad.expand_as(buffer))
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=buffer), "limit")

@@ -95,9 +95,10 @@ class Rule(Settings, ABC):
 
     #: Whether the update is elementwise, so that it runs on shards without communication.
     elementwise: ClassVar[bool] = False
-    #: FLOPs per parameter element, excluding compute that the optimizer records itself (see
-    #: :mod:`simdist.optimizers.cost_accounting`).
+    #: FLOPs per parameter element. The operators of :meth:`update` are counted, so this matters only if it is more.
     operations: ClassVar[float] = 0.0
+    #: Whether :meth:`update` requests the time of all its arithmetic, instead of being counted on meta tensors.
+    _declares_work: ClassVar[bool] = False
     #: Whether the optimizer works on matrices, and so treats a parameter with more than two dimensions as a batch of
     #: matrices (such as experts).
     by_matrix: ClassVar[bool] = False
@@ -330,7 +331,7 @@ class Rule(Settings, ABC):
     def state_bytes(self, state: Any, worker: Worker) -> float:
         """Return the size in bytes of one worker's optimizer state, excluding scalar counters.
 
-        The cost model assumes that each update reads and writes all of these bytes.
+        An update whose operators cannot be counted is assumed to read and write all of these bytes.
         """
         return float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state) if x.ndim))
 

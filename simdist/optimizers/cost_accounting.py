@@ -1,24 +1,34 @@
-"""Functions that run an optimizer step and report its FLOPs and memory traffic to the simulated clock."""
+"""Functions that run an optimizer step, and spend the simulated time of its counted operators."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from simdist.compute_types import to_matmul_dtype
+from simdist.counting.methods import Count, charge_work, count_call
+from simdist.counting.stand_ins import StandIns, describe_worker, make_first_worker
+from simdist.counting.work import Work, merge_work
 from simdist.errors import InputError
 from simdist.linalg.blockwise import has_blocks
 from simdist.linalg.costs import Cost
-from simdist.optimizers.base import Closure, StepInputs
+from simdist.linalg.zero_padding import round_up
+from simdist.optimizers.base import Closure, Rule, Stack, StepInputs
 from simdist.optimizers.param_groups import Assignment, stays_in_replica
 from simdist.optimizers.step_counters import select_update
 from simdist.program import Worker
 from simdist.program.program import Donation
 from simdist.program.purity_checks import check_purity, isolate_inputs
+from simdist.program.requests import Compute
+
+#: Any learning rate gives the same operators.
+_COUNTED_LR = 1e-3
+_NAMES = {"products": "matmuls", "factorisation": "factorizations", "solves": "solves"}
 
 
 async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
@@ -58,7 +68,7 @@ async def prepare_updates(
         inputs = [StepInputs(assignments[i].stack, params[i], grads[i], states[i]) for i in indices]
         labeled = worker.labelled("optimizer", "all parameters", method=rule.name)
         if not rule.needs_closure:
-            results = await rule.prepare_step(inputs, labeled)
+            results = await _prepare_timed_step(rule, inputs, labeled)
         elif closure is not None:
             results = await rule.prepare_with_closure(inputs, closure, labeled)
         else:
@@ -69,6 +79,18 @@ async def prepare_updates(
         for i, state in zip(indices, results, strict=True):
             prepared[i] = state
     return prepared
+
+
+async def _prepare_timed_step(rule: Rule, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
+    stacks = tuple(one.stack for one in inputs)
+
+    def prepare(values: Any) -> Coroutine[Any, Any, Any]:
+        steps = [StepInputs(stack, *own) for stack, own in zip(stacks, values, strict=True)]
+        return rule.prepare_step(steps, make_first_worker(worker))
+
+    stand_ins = StandIns([one[1:] for one in inputs], worker, [_get_counter_shape(stack) for stack in stacks])
+    count = count_call(rule, (stacks, describe_worker(worker)), stand_ins, prepare)
+    return await charge_work(rule.prepare_step(inputs, worker), rule.name, [count], partial(_request, worker, None))
 
 
 def select_donation(
@@ -85,14 +107,11 @@ def select_donation(
 async def apply_update(
     a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, donation: Donation | None = None
 ) -> tuple[Tensor, Any]:
-    """Take an optimizer step on the parameter group ``a``, and record its elementwise cost as one fused kernel.
+    """Take an optimizer step on the parameter group ``a``, without counting its work.
 
     ``x`` is the group's stacked parameter shards. Returns the new ``x`` and state. ``donation`` permits an in-place
     step, which may overwrite ``x``, ``grad`` and ``state``. An out-of-place step raises ProgramError if it modifies
     these inputs or uses torch's global RNG. In-place steps are not checked.
-
-    The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
-    All-zero tensors that pad the group are not counted. The optimizer must record other work, such as matmuls, itself.
     """
     if stays_in_replica(a.rule, a.placement):
         worker = worker.within("shards")
@@ -115,7 +134,67 @@ async def apply_update(
             new, new_state = await select_update(a.rule, a.stack)(a.stack, x, grad, state, lr, worker)
     if x.element_size() == 2:
         new = new.to(x.dtype)  # the only rounding of decay and update; see Rule.decayed
-    memory_bytes = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(new_state, worker))
-    flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel
-    await worker.compute(flops, "update", memory_bytes=memory_bytes, work="elementwise", kernels=1)
     return new, new_state
+
+
+def apply_timed_update(
+    a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, donation: Donation | None = None
+) -> Coroutine[Any, Any, tuple[Tensor, Any]]:
+    """Return :func:`apply_update`, which then also spends the time of the operators that the out-of-place step runs."""
+    count = Count() if a.rule._declares_work else _count_update(a, (x, grad, state), worker)
+    update = apply_update(a, x, grad, state, lr, worker, donation)
+    if a.rule._declares_work or count.failure:
+        update = _declare_traffic(a, update, worker)
+    return charge_work(update, a.rule.name, [count], partial(_request, worker, a.stack))
+
+
+def _count_update(a: Assignment, values: tuple[Tensor, Tensor, Any], worker: Worker) -> Count:
+    stack = a.stack
+    real = 1 - stack.padding
+    charged = 1.0 if worker.mesh.workers.label.options.sends_padding else len(stack.names) / stack.count
+
+    def finish(count: Count) -> Count:
+        # A real job leaves out the all-zero matrices that pad a stack, unless it sends them.
+        matrix_work = tuple(
+            merge_work(
+                part.scale(charged)._replace(matrices=0) if part.matrices % stack.count == 0 < part.matrices else part
+                for part in parts
+            )
+            for parts in count.matrix_work
+        )
+        count = count._replace(matrix_work=matrix_work, elementwise=count.elementwise.scale(real))
+        return count.add_declared([Work(a.rule.operations * real * stack.local_numel)])
+
+    def update(own: Any) -> Coroutine[Any, Any, Any]:
+        return apply_update(a, own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
+
+    key = stack, a._slices, a.placement, describe_worker(worker)
+    return count_call(a.rule, key, StandIns(values, worker, [_get_counter_shape(stack)]), update, finish)
+
+
+def _get_counter_shape(stack: Stack) -> tuple[int, ...]:
+    return (stack.count, *(1,) * len(stack.shape)) if stack.skips else ()
+
+
+async def _declare_traffic(
+    a: Assignment, update: Coroutine[Any, Any, tuple[Tensor, Any]], worker: Worker
+) -> tuple[Tensor, Any]:
+    """Run ``update``, which reads at least the gradient, and reads and writes the parameters and the state."""
+    new, state = await update
+    memory_bytes = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(state, worker))
+    await worker.compute(0.0, memory_bytes=memory_bytes, work="elementwise", kernels=1)
+    return new, state
+
+
+def _request(worker: Worker, stack: Stack | None, index: int, work: Work) -> Compute:
+    """Describe counted work, with what the timing model needs to divide it among gradient buckets."""
+    if (scope := worker.scope) is not None and stack is not None:
+        owners = 1
+        if 0 < work.matrices < len(stack.names):  # with k ranks, up to k matrices take the time of one
+            owners = round_up(stack.count, stack.mesh.owners) // work.matrices
+            owners = max(1, owners * len(scope.parameters) // len(stack.names))
+        if owners > 1 or not work.is_batched:
+            worker = worker.with_scope(replace(scope, owners=owners, is_batched=work.is_batched))
+    name = _NAMES.get(work.kind, "update")
+    label = worker.mesh.workers.label
+    return Compute(work.flops, work.memory_bytes, name, label, work.kind, work.format, work.kernels)

@@ -26,16 +26,15 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from simdist.linalg import costs
+from simdist.counting.counter import time_matmuls_as
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Stack
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
@@ -74,8 +73,6 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
     scale: Scale = "spectral"
     form: Form = "auto"
 
-    # FLOPs: accumulation, L1 norms, decay of the selected slices, and the parameter update.
-    operations: ClassVar[float] = 6.0
     _kernel_choice = NS_DTYPE
 
     @property
@@ -138,7 +135,7 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
         indices = _find_largest_rows(momentum, k)
         rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
         whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, stack=stack)
-        result = await self._orthogonalize(whole, worker)
+        result = self._orthogonalize(whole)
         local = await scatter_results(self.form, result, worker, rows=k, part="update", stack=stack)
         orthogonal = torch.zeros_like(momentum).scatter(-2, rows, local)
         chosen = torch.zeros_like(momentum[..., :1], dtype=torch.bool).scatter(-2, indices, True)
@@ -152,17 +149,14 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
         whole = whole if by_rows else whole.mT
         indices = _find_largest_rows(whole, self.slices(whole.shape[-2]))
         rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
-        result = await self._orthogonalize(whole.gather(-2, rows), worker)
+        result = self._orthogonalize(whole.gather(-2, rows))
         scattered = torch.zeros_like(whole).scatter(-2, rows, result)
         scattered = scattered if by_rows else scattered.mT
         orthogonal = await scatter_results(self.form, scattered, worker, rows=stack.rows, part="update", stack=stack)
         # The mask misses selected all-zero rows, which is harmless because they have nothing to decay.
         return orthogonal, (orthogonal != 0).any(dim=-1 if by_rows else -2, keepdim=True)
 
-    async def _orthogonalize(self, chosen: Tensor, worker: Worker) -> Tensor:
-        count, k, n = chosen.shape[-3:]
+    def _orthogonalize(self, chosen: Tensor) -> Tensor:
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else chosen.dtype
-        cost = costs.newton_schulz_cost(k, n, self.ns_steps, count, self.symmetric_kernels)
-        timed = torch.bfloat16 if self._timed_kernel == "bfloat16" else chosen.dtype
-        await record_compute(worker, "newton_schulz", timed, cost)
-        return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), chosen)
+        with time_matmuls_as(torch.bfloat16 if self._timed_kernel == "bfloat16" else None, self.symmetric_kernels):
+            return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), chosen)

@@ -14,7 +14,7 @@ on the number of shards.
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -60,9 +60,6 @@ class Dion3(SubmatrixOptimizer):
     mu: Decay = 0.95
     beta2: Decay = 0.95
     rescale: Literal["shard", "exact"] = "exact"
-
-    # FLOPs: Dion2's, plus square, mean, divide, two norms and the rescaling.
-    operations: ClassVar[float] = 14.0
 
     @property
     def kept(self) -> float:

@@ -80,8 +80,6 @@ class DoG(Rule):
     averaging: NonNegativeFloat | None = None
 
     keeps_origin: ClassVar[bool] = True
-    # FLOPs: 2 for the parameter update. The norms are a separate pass.
-    operations: ClassVar[float] = 2.0
 
     @property
     def couples_stacks(self) -> bool:
@@ -149,10 +147,7 @@ class DoG(Rule):
 
     async def _sum_squares(self, stack: Stack, x: Tensor, grad: Tensor, state: Any, worker: Worker) -> Tensor:
         """Return this shard's ``||x - x0||^2`` (at first ``||x||^2``) and ``||g||^2``, ``[..., entries, 2]``."""
-        numel, dtype = stack.local_numel, state.distance.dtype
-        await worker.compute(
-            5.0 * numel, "norm", memory_bytes=3 * numel * x.element_size(), work="elementwise", kernels=1
-        )
+        dtype = state.distance.dtype
         values = (x - state.origin if int(state.step) else x, self._penalize(stack, x, grad))
         squares = (value.to(dtype).square().flatten(-len(stack.shape)).sum(-1) for value in values)
         return torch.stack(torch.broadcast_tensors(*squares), -1)

@@ -43,10 +43,8 @@ from simdist.codecs import Codec
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.errors import InputError
 from simdist.exchange import Channel, as_it_is, average, common_noise, exact_mean, gathered, over_replicas
-from simdist.linalg.costs import Cost
 from simdist.optimizers.base import MeshShape, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.ef21_muon_low_rank import all_gather_low_rank, low_rank_cost, sample_basis, stack_matrices
+from simdist.optimizers.ef21_muon_low_rank import all_gather_low_rank, sample_basis, stack_matrices
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.padding import non_padding_mask
 from simdist.optimizers.real_matrices import StackAxis
@@ -173,11 +171,6 @@ class EF21Muon(MuonBase):
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, EF21MuonState]:
-        # Memory traffic: one write and one read each of the difference, the sent message and the received mean.
-        size = stack.local_numel // stack.count * len(stack.names)
-        await record_compute(
-            worker, "compress", grad.dtype, Cost(3.0 * size, 6.0 * size, "elementwise"), compressed=size
-        )
         momentum, _ = self.accumulate(state.momentum, grad)
         state = state._replace(momentum=momentum, step=state.step + 1)
         if self.start == "dense" and int(state.step) == 1:
@@ -195,8 +188,6 @@ class EF21Muon(MuonBase):
             await record_estimate_diagnostics(stack, worker, state.momentum, state.own, state.estimate)
         if self.server is None:
             return model, state
-        cost = Cost(2.0 * size, 4.0 * size, "elementwise")
-        await record_compute(worker, "model", x.dtype, cost, compressed=size)
         return self._apply_server_update(stack, x, model, int(state.step), worker), state._replace(model=model)
 
     async def _exchange_differences(
@@ -208,9 +199,6 @@ class EF21Muon(MuonBase):
         """
         codec, step, real = self.compressor, int(state.step), non_padding_mask(stack, difference, worker)
         if self.rank is not None:
-            cost = low_rank_cost(stack, self.rank)
-            size = stack.local_numel // stack.count * len(stack.names)
-            await record_compute(worker, "low rank", difference.dtype, *cost, compressed=size)
             basis = state.basis
             if not self.warm_start:
                 basis = sample_basis(stack, self.rank, difference, worker, step)

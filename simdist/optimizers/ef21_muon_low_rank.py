@@ -13,7 +13,6 @@ from torch import Tensor
 
 from simdist.codecs import Codec
 from simdist.exchange import average, gathered, over_replicas
-from simdist.linalg.costs import Cost, householder_qr_cost, matmul_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.base import Stack
 from simdist.program import Worker, together
@@ -24,16 +23,6 @@ def sample_basis(stack: Stack, rank: int, x: Tensor, worker: Worker, step: int |
     """Return Gaussian right factors ``[..., matrices, cols, rank]``, equal on all workers, zero for dummy matrices."""
     shape = (stack.shape[1], rank)
     return stack.per_matrix(x, worker, lambda name: normal(shape, worker.seed, f"ef21_muon/Q/{name}", step=step))
-
-
-def low_rank_cost(stack: Stack, rank: int) -> tuple[Cost, ...]:
-    """Return the cost of low-rank compression: two matmuls, a QR, and multiplying out every replica's factors."""
-    rows, n = stack.rows, stack.shape[1]
-    return (
-        matmul_cost(rows, rank, n, 2 * len(stack.names)),
-        householder_qr_cost(rows, rank, len(stack.names)),
-        matmul_cost(rows, n, rank, stack.mesh.replicas * len(stack.names)),
-    )
 
 
 async def all_gather_low_rank(

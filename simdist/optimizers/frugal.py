@@ -75,8 +75,6 @@ class Frugal(Rule):
     auxiliary: OptionalAuxiliary = None
 
     by_matrix: ClassVar[bool] = True
-    # FLOPs: the sign, 2 for the parameter update. The selected columns are recorded separately.
-    operations: ClassVar[float] = 3.0
 
     @property
     def _adamw(self) -> AdamW:
@@ -112,15 +110,10 @@ class Frugal(Rule):
             lr,
             worker,
         )
-        flops = adamw.operations * (1 - stack.padding) * stack.count * stack.rows * selected.shape[-1]
-        await worker.compute(flops, "adamw", work="elementwise")
         # Simulated replicas can share parameters and gradients but have different moments.
         new, selected = new.to(x.dtype), selected.to(x.dtype)
         new = new.expand(*selected.shape[:-1], -1).scatter(-1, state.columns.expand_as(selected), selected)
         return new, FrugalState(moments.mean, moments.square, state.columns, moments.step, state.step + 1)
-
-    def state_bytes(self, state: Any, worker: Worker) -> float:
-        return super().state_bytes((state.mean, state.square, state.columns), worker)
 
     def describe_state(self) -> dict[str, StateLayout]:
         return {"columns": "shared", "age": "shared"}

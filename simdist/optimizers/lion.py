@@ -40,8 +40,6 @@ class Lion(Rule):
     betas: tuple[Decay, Decay] = (0.9, 0.99)
 
     elementwise: ClassVar[bool] = True
-    # FLOPs: 3 per interpolation, the sign, 2 for the parameter update.
-    operations: ClassVar[float] = 9.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> LionState:
         return LionState(start_average(x, self.betas[1]))

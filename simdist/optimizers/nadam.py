@@ -50,8 +50,6 @@ class NAdam(Rule):
     momentum_decay: NonNegativeFloat = 0.004
 
     elementwise: ClassVar[bool] = True
-    # FLOPs: AdamW's 14, and 2 to blend the gradient into the momentum.
-    operations: ClassVar[float] = 16.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NAdamState:
         mean, square = (start_average(x, beta) for beta in self.betas)
@@ -85,6 +83,3 @@ class NAdam(Rule):
         cast = (factor.to(x.dtype) if step.ndim else factor for factor in factors)
         new, mean, square = map_blockwise(formula, grad, x, state.mean, state.square, *cast)
         return new, NAdamState(mean, square, step, product)
-
-    def state_bytes(self, state: Any, worker: Worker) -> float:
-        return super().state_bytes((state.mean, state.square), worker)

@@ -15,7 +15,7 @@ as microsoft/dion does; it sends nothing, but its result depends on the number o
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import model_validator
@@ -65,9 +65,6 @@ class NorMuon(MuonBase):
     beta2: Decay = 0.95
     variant: Literal["code", "paper"] = "code"
     rescale: Literal["shard", "exact"] = "exact"
-
-    # FLOPs: Muon's, plus mean of squares, divide, two norms and the rescaling.
-    operations: ClassVar[float] = 15.0
 
     @model_validator(mode="after")
     def _paper_is_exact(self) -> NorMuon:

@@ -15,26 +15,22 @@ public "NuMuon" that soft-thresholds the weights after a Muon step is a differen
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from pydantic import model_validator
 from torch import Tensor
 
-from simdist.linalg import costs
-from simdist.linalg.costs import matmul_cost, svd_cost
 from simdist.linalg.orthonormalize import is_nonzero_matrix
 from simdist.linalg.truncated_svd import krylov_leading_pairs, leading_pairs
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Decay, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.rank_schedule import RankSchedule, rank_from_fraction
 from simdist.optimizers.matrix_gather import (
     Form,
     FullMatrixMixin,
     assemble_matrices,
     connect_owners,
-    get_owner_axis,
     scatter_results,
     select_owned,
 )
@@ -107,9 +103,6 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
     scale: Scale = "spectral"
     form: Form = "auto"
 
-    # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
-    operations: ClassVar[float] = 7.0
-
     @model_validator(mode="after")
     def _warm_start_cannot_grow(self) -> NuMuon:
         if self.krylov is not None and self.krylov.warm_start and self.rank_schedule.is_ever_increasing:
@@ -130,14 +123,6 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
         if self.form == "owner":
             basis = connect_owners(stack, stack.count, worker).add_idle_ranks(basis)
         return NuMuonState(torch.zeros_like(x), torch.zeros((), dtype=torch.int64), basis)
-
-    def state_bytes(self, state: Any, worker: Worker) -> float:
-        total = super().state_bytes(state, worker)
-        if self.form != "owner":
-            return total
-        # Every rank has room for equally many bases, but only the stack's matrices use theirs.
-        used: float = state.momentum.shape[-3] / (state.basis.shape[-3] * get_owner_axis(worker).size)
-        return total - (1 - used) * worker.ops.own_bytes(state.basis)
 
     def describe_state(self) -> dict[str, StateLayout]:
         return {"basis": "owned" if self.form == "owner" else "shared"}
@@ -166,12 +151,9 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
         self, stack: Stack, whole: Tensor, k: int, state: NuMuonState, worker: Worker
     ) -> tuple[Tensor, Tensor]:
         """Return the update for the matrices that this worker processes, and the next step's Krylov basis."""
-        (m, n), count = stack.shape, whole.shape[-3]
         if self.krylov is None:
-            await record_compute(worker, "svd", whole.dtype, svd_cost(m, n, count), matmul_cost(m, n, k, count))
             return skip_placeholder(lambda x: leading_pairs(x, k), whole), state.basis
         width, iterations = self._width(k, stack), self.krylov.iterations
-        await record_compute(worker, "krylov", whole.dtype, *costs.krylov_cost(m, n, k, width, iterations, count))
         if not self.krylov.warm_start:
             start = self._gaussian(stack, whole, worker, int(state.step))
             return krylov_leading_pairs(whole, k, start, iterations).pairs, state.basis

@@ -24,16 +24,14 @@ Differences from DeepSpeed:
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import over_replicas, two_shot
-from simdist.linalg.costs import Cost
 from simdist.optimizers.base import Decay, MeshShape, Rule, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.moments import start_average
 from simdist.program import Worker, together
 from simdist.program.replica_drift import measure_drift
@@ -95,9 +93,6 @@ class OneBitAdam(Rule):
     codec: ErrorFeedbackCodec = "sign(norm=l2)"
     bias_correction: bool = False
 
-    # FLOPs: same as AdamW.
-    operations: ClassVar[float] = 14.0
-
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         return mesh.replicas > 1
 
@@ -145,10 +140,6 @@ class OneBitAdam(Rule):
         self, stack: Stack, grad: Tensor, state: OneBitAdamState, worker: Worker
     ) -> OneBitAdamState:
         """Exchange the compressed momentum and return the state with the new momentum and residuals."""
-        # Add and update both residuals. The sent and the received message are each written and read once.
-        moved = 4.0 * stack.local_numel
-        cost = Cost(4.0 * stack.local_numel, moved, "elementwise")
-        await record_compute(worker, "compress", grad.dtype, cost, compressed=stack.local_numel)
         beta1, step = self.betas[0], state.step + 1
         # Use != so that a diverged (NaN) v counts as live.
         live = state.square != 0

@@ -44,8 +44,6 @@ class SGD(Rule):
     nesterov: bool = False
 
     elementwise: ClassVar[bool] = True
-    # FLOPs: one multiply and one add each for the momentum and the parameter update.
-    operations: ClassVar[float] = 4.0
 
     @model_validator(mode="after")
     def _nesterov_needs_momentum(self) -> SGD:

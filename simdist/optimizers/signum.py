@@ -44,8 +44,6 @@ class Signum(Rule):
     sign_of_zero: Literal[0, 1] = 0
 
     elementwise: ClassVar[bool] = True
-    # FLOPs: 3 for the moving average, the sign, 2 for the parameter update.
-    operations: ClassVar[float] = 6.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> SignumState:
         return SignumState(start_average(x, self.momentum))

@@ -10,16 +10,14 @@ in arXiv 2502.07752, appendices B.7 and B.8. The paper's faster iteration with d
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from simdist.linalg.costs import Cost
 from simdist.linalg.newton_schulz import frobenius_norm
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import NoState, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
@@ -57,9 +55,6 @@ class SWAN(FullMatrixMixin, SpectralOptimizer):
     ns_steps: IterationCount = 10
     form: Form = "auto"
 
-    # FLOPs: 2 for centering, 3 for the normalization, 2 for the parameter update.
-    operations: ClassVar[float] = 7.0
-
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NoState:
         return NoState()
 
@@ -72,7 +67,6 @@ class SWAN(FullMatrixMixin, SpectralOptimizer):
         whole = await assemble_matrices(self.form, sent, worker, rows=m, part="gradient", stack=stack)
         if stack.inputs_first:
             whole = skip_placeholder(lambda g: self._standardize_rows(g.mT).mT, whole)
-        await record_compute(worker, "newton_schulz", x.dtype, _whitening_cost(m, n, self.ns_steps, whole.shape[-3]))
         whitened = skip_placeholder(lambda g: whiten(g, self.ns_steps), whole)
         direction = await scatter_results(self.form, whitened, worker, rows=stack.rows, stack=stack)
         return self.decayed(stack, x, lr) - lr * update_scale(self.scale, *stack.fans, min(m, n)) * direction, NoState()
@@ -98,9 +92,3 @@ def whiten(g: Tensor, steps: int) -> Tensor:
         x = 1.5 * x - 0.5 * (x @ x.mT) @ x
     x = x * (norm / torch.where(norm > 0, frobenius_norm(x), 1.0))
     return x.mT if tall else x
-
-
-def _whitening_cost(m: int, n: int, steps: int, matrices: int) -> Cost:
-    """Return the cost of :func:`whiten`: two matmuls per iteration."""
-    short, long, count = min(m, n), max(m, n), matrices * steps
-    return Cost(count * 4.0 * short**2 * long, count * (3 * short * long + 2 * short**2), kernels=2 * steps)

@@ -6,20 +6,19 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from simdist.errors import ProgramError
+from simdist.counting.stand_ins import ModelFreeOps
 from simdist.optimizers.base import Rule, Stack
 from simdist.optimizers.step_counters import select_update
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.random import normal
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Compute, Offer, ReduceScatter
-from simdist.program.worker_ops import SingleWorkerOps
 
 #: Enough for a warm-up and a period after :func:`_shrink_settings`.
 _STEPS = 10
@@ -171,27 +170,9 @@ def _advance_counters(before: list[Any], state: Any, steps: int) -> Any:
     return tree_unflatten([new + steps if is_counter(old, new) else new for old, new in pairs], structure)
 
 
-class _TrialOps(SingleWorkerOps):
-    """The local operations of a worker without a model."""
-
-    def __init__(self, index: int) -> None:
-        self._index = index
-
-    def each(self, make: Callable[[int], Tensor]) -> Tensor:
-        return make(self._index)
-
-    def alone(self) -> _TrialOps:
-        return _TrialOps(0)
-
-    def gradients(self, *_: Any, **__: Any) -> NoReturn:
-        raise ProgramError("got a pass through the model in a trial update; expected only collectives")
-
-    evaluate = gradients
-
-
 def _make_worker(mesh: MeshShape, index: int) -> Worker:
     axes = (Axis.from_rank(one, mesh.size(one), mesh.place(one, index)) for one in ("replicas", "shards", "workers"))
-    return Worker(index, mesh.workers, Mesh(*axes), 0, _TrialOps(index)).labelled("optimizer")
+    return Worker(index, mesh.workers, Mesh(*axes), 0, ModelFreeOps(index)).labelled("optimizer")
 
 
 def _run_in_lockstep(

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attack_base import Attack
+from simdist.aggregation.counted_work import combine_timed
 from simdist.parallelism.equal_blocks import share_between_blocks, share_requests
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece, UnitLayout
@@ -333,7 +334,7 @@ class Reduction:
         contexts = {piece.name: self._make_context(axis, piece, worker, step, x) for piece, x in gradients.items()}
         (named, states), shared = isolate_inputs(method, (named, dict(zip(named, before, strict=True))))
         with check_purity(f"compression {method.name!r}", shared, "a gradient or its state"):
-            means, states = await method.combine(named, states, contexts)
+            means, states = await combine_timed(method, named, states, contexts)
         after = [states.get(piece.name, state) for piece, state in zip(gradients, before, strict=True)]
         return [piece.zero_padding(means[piece.name], worker) for piece in gradients], after
 

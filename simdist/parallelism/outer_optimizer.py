@@ -13,7 +13,7 @@ from torch import Tensor
 
 from simdist.optimizers.base import Rule
 from simdist.optimizers.concurrent_updates import update_together
-from simdist.optimizers.cost_accounting import apply_update, prepare_updates
+from simdist.optimizers.cost_accounting import apply_timed_update, prepare_updates
 from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.grad_reduction import CompressionStates
@@ -119,7 +119,7 @@ class Outer:
             return a.worker(self.layout.narrow_to_stack(worker, a)).labelled("optimizer", a.stack.title)
 
         updates = [
-            apply_update(a, x, grad, rule, lr, label(a))
+            apply_timed_update(a, x, grad, rule, lr, label(a))
             for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
         results = await update_together(assignments, updates, worker)

@@ -19,7 +19,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from simdist.errors import InputError
 from simdist.optimizers.base import Closure
 from simdist.optimizers.concurrent_updates import update_together
-from simdist.optimizers.cost_accounting import apply_update, prepare_updates, select_donation
+from simdist.optimizers.cost_accounting import apply_timed_update, prepare_updates, select_donation
 from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.optimizers.stack import Stack
 from simdist.parallelism import tensor_parallel
@@ -294,7 +294,7 @@ class Replica(ReplicaPasses):
 
         states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)
         updates = [
-            apply_update(
+            apply_timed_update(
                 a, x, grad, rule, job.lr(a.rule, step), make_worker(a), select_donation(self.donation, a, grad, reached)
             )
             for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)

@@ -9,7 +9,7 @@ from typing import Any, cast
 import torch
 
 from simdist.program.concurrency import together
-from simdist.program.requests import Offer, Request
+from simdist.program.requests import Collective, Compute, Offer, Request
 from simdist.program.suspend import issue_offer, issue_request, issue_wave
 from simdist.program.transfer_labels import cached_label
 
@@ -40,6 +40,46 @@ async def intercept[T](
                 answers = tuple(await together(*(other or issue_request(request) for other, request in pairs)))
             else:
                 answers = await issue_wave(wave)
+
+
+def is_device_compute(request: Request) -> bool:
+    """Return whether a request is for the time of kernels."""
+    return isinstance(request, Compute) and request.work != "host_copy"
+
+
+async def insert_compute[T](
+    coroutine: Coroutine[Any, Any, T], list_requests: Callable[[int, Sequence[Any] | None], Sequence[Compute]]
+) -> T:
+    """Run ``coroutine`` with other requests for compute than its own, and return its result.
+
+    Args:
+        list_requests: Returns those that precede the wave of collectives with the given index. Diagnostics have no
+            index. At the end, it gets the number of waves, and instead of None the requests that were held back.
+    """
+    answers: tuple[Any, ...] | None = None
+    held: list[Request] = []
+    index = 0
+    with closing(coroutine):
+        while True:
+            try:
+                wave = coroutine.send(answers)
+            except StopIteration as stop:
+                result = cast("T", stop.value)
+                break
+            if isinstance(wave, Offer):
+                answers = await issue_offer(wave)
+                continue
+            if any(isinstance(request, Collective) and not request.label.free for request in wave):
+                if requests := list_requests(index, None):
+                    await issue_wave(tuple(requests))
+                index += 1
+            held += filter(is_device_compute, wave)
+            others = tuple(request for request in wave if not is_device_compute(request))
+            remaining = iter(await issue_wave(others) if others else ())
+            answers = tuple(None if is_device_compute(request) else next(remaining) for request in wave)
+    if requests := list_requests(index, held):
+        await issue_wave(tuple(requests))
+    return result
 
 
 async def split_requests(

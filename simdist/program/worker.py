@@ -199,6 +199,8 @@ class Worker:
     ) -> None:
         """Spend the simulated time of ``flops`` FLOPs and ``memory_bytes`` of memory traffic; compute nothing.
 
+        The operators of an optimizer or compressor are counted, so its calls add only what they have in excess of that.
+
         Args:
             what: Human-readable name of the operation.
             work: Selects the device throughput, such as ``training`` (forward and backward matmuls) or ``elementwise``.

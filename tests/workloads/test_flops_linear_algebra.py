@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from simdist.workloads.flops.counter import FORMULAS
-from simdist.workloads.flops.operation import Operation
+from simdist.counting.operation import Operation
 from tests.workloads.counting import DEVICES, counted, on, x
 
 M, N = 64, 48

@@ -18,14 +18,14 @@ import torch
 from torch.library import Library
 
 from simdist.compute_types import MatmulDtype, PassOperators, to_matmul_dtype
+from simdist.counting.convolutions import CONVOLUTION_FORMULAS
+from simdist.counting.operation import Formula, Operation, get_formula_name, make_operation
 from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.caveat_tracker import CaveatTracker, CountedCall
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.traffic_counter import TrafficCounter
 from simdist.workloads.flops import tensors_in
-from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
-from simdist.workloads.flops.operation import Formula, Operation, get_formula_name, make_operation
 from simdist.workloads.flops.operator_kinds import computes_gradient, describe_call
 from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
 

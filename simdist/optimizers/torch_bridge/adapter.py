@@ -95,6 +95,7 @@ class TorchOptimizer(Rule):
 
     torch_class: ClassVar[type[Optimizer]]
     signature: ClassVar[Signature]
+    _declares_work: ClassVar[bool] = True
 
     def __hash__(self) -> int:
         # Arguments can be unhashable dicts, but equal settings have equal reprs.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
@@ -12,10 +12,9 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from simdist.counting.work import Work, merge_work
 from simdist.errors import ProgramError
-from simdist.linalg.costs import Cost, merge_costs
 from simdist.optimizers.base import Stack
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.padding import non_padding_mask
 from simdist.optimizers.torch_bridge.functional_step import (
     FunctionalStepResult,
@@ -60,6 +59,15 @@ def count_state_bytes(state: TorchState) -> float:
     return sum(x.numel() * x.element_size() for x in iter_tensors(state.held) if x.ndim) / copies
 
 
+async def _declare_work(worker: Worker, costs: Sequence[Work]) -> None:
+    # Only elementwise kernels serve all parameters at once, as torch's foreach kernels do.
+    for cost in merge_work(costs):
+        scope = worker.scope and replace(worker.scope, is_batched=cost.kind == "elementwise")
+        await worker.with_scope(scope).compute(
+            cost.flops, memory_bytes=cost.memory_bytes, work=cost.kind, format=cost.format, kernels=cost.kernels
+        )
+
+
 async def run_on_shards(
     rule: SteppableOptimizer, stack: Stack, x: Tensor, grad: Tensor, state: TorchState, lr: float, worker: Worker
 ) -> tuple[Tensor, TorchState]:
@@ -69,9 +77,7 @@ async def run_on_shards(
     snapshot = _get_stack_snapshot(state, len(lead), x.shape) if state.steps else None
     result = _step(rule, stack, stack.title, x, grad, snapshot, state, lr, worker)
     copies = math.prod(lead)
-    await record_compute(
-        worker, rule.title, x.dtype, *(replace(cost, flops=cost.flops / copies) for cost in result.costs)
-    )
+    await _declare_work(worker, [cost.scale(1 / copies) for cost in result.costs])
     real = non_padding_mask(stack, x, worker)
     clean = map_snapshot_tensors(result.memory, lambda t: torch.where(real, t, 0) if t.shape == x.shape else t)
     held = DynamicState(lead=list(lead), memories=[clean], whole=None)
@@ -101,7 +107,7 @@ async def run_gathered(
     lead = _worker_dims(stack, state, whole, grad)
     grad = grad.expand(*lead, *grad.shape[len(lead) :])
     whole = whole.expand(*lead, *whole.shape[len(lead) :])
-    new, snapshots, costs = whole.clone(), [], list[Cost]()
+    new, snapshots, costs = whole.clone(), [], list[Work]()
     for copy, worker_index in enumerate(itertools.product(*map(range, lead))):
         for i, name in enumerate(stack.names):
             index: Any = (*worker_index, i, slice(m))
@@ -110,7 +116,7 @@ async def run_gathered(
             new[index] = result.x
             snapshots.append(result.memory)
             costs += () if copy else result.costs
-    await record_compute(worker, rule.title, x.dtype, *(replace(cost, is_batched=False) for cost in merge_costs(costs)))
+    await _declare_work(worker, costs)
     rows = shards.share(new, dim)
     keeps = shards.size > 1 and not rule.gather_parameters
     if rule.gather_parameters and shards.size > 1:

@@ -16,7 +16,7 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from simdist.linalg.costs import Cost
+from simdist.counting.work import Work
 from simdist.optimizers.torch_bridge.flop_counter import OptimizerFlopCounter
 from simdist.optimizers.torch_bridge.state_snapshots import OptimizerSnapshot, restore_snapshot, take_snapshot
 
@@ -28,7 +28,7 @@ class FunctionalStepResult(NamedTuple):
 
     x: Tensor
     memory: OptimizerSnapshot
-    costs: tuple[Cost, ...]
+    costs: tuple[Work, ...]
 
 
 def run_functional_step(

@@ -1,6 +1,6 @@
 """Forward and backward FLOP counting for arbitrary modules.
 
-``counter`` intercepts the operations. ``matmul``, ``convolutions``, ``attention``, ``recurrent`` and ``linear_algebra``
+``counter`` intercepts the operations. ``attention``, ``recurrent`` and the modules of :mod:`simdist.counting`
 hold the formulas. ``zero_flop_ops`` lists the operations counted as free, and ``untraced_ops`` handles work that
 bypasses the dispatcher. ``stand_ins`` has operators that declare the FLOPs of a fused kernel. ``operator_kinds``
 describes a call for the model of GPU time.

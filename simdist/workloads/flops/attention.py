@@ -18,7 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, multiply_adds, shape_numel
+from simdist.counting.operation import Formula, Operation, multiply_adds, shape_numel
 
 #: Returns the number of query-key pairs over all heads and sequences.
 _Pairs = Callable[[Operation], int]

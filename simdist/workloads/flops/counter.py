@@ -22,14 +22,14 @@ from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
 from simdist.compute_types import DtypeFlops, PassOperators, add_operators, to_matmul_dtype
+from simdist.counting.convolutions import CONVOLUTION_FORMULAS
+from simdist.counting.linear_algebra import LINALG_FORMULAS
+from simdist.counting.matmul import MATMUL_FORMULAS
+from simdist.counting.operation import Formula, get_formula_name, make_operation
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.autocast import find_autocast_dtype
-from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
-from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
-from simdist.workloads.flops.matmul import MATMUL_FORMULAS
-from simdist.workloads.flops.operation import Formula, get_formula_name, make_operation
 from simdist.workloads.flops.operator_kinds import (
     computes_gradient,
     describe_attention,

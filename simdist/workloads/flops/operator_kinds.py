@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import ATTENTION_BACKWARD, ELEMENTWISE_BACKWARD, PassOperators, count_attended_keys
+from simdist.counting.operation import Operation, get_formula_name
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
-from simdist.workloads.flops.operation import Operation, get_formula_name
 from simdist.workloads.flops.stand_ins import ATTENTION_GRADIENT_STAND_IN, ATTENTION_STAND_IN
 
 

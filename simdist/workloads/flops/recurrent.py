@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, multiply_adds
+from simdist.counting.operation import Formula, Operation, multiply_adds
 
 
 class _Direction(NamedTuple):

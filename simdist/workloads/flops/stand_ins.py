@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import count_attended_keys
-from simdist.workloads.flops.operation import Formula
+from simdist.counting.operation import Formula
 
 #: Attention has its own operator, because selective activation checkpointing recognizes it by name.
 _ATTENTION, _OTHER = "_scaled_dot_product_stand_in", "kernel_stand_in"

@@ -11,7 +11,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds, shape_numel
+from simdist.counting.operation import Formula, Operation, first_output, multiply_adds, shape_numel
 
 
 def _stored_elements(x: Tensor) -> int:

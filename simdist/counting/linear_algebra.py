@@ -14,6 +14,7 @@ from functools import partial
 
 from torch import Tensor
 
+from simdist.counting.operation import Formula, Operation, first_output, multiply_adds, shape_numel
 from simdist.linalg.flops import (
     count_cholesky,
     count_eigh,
@@ -25,7 +26,6 @@ from simdist.linalg.flops import (
     count_svd,
     count_triangular_solve,
 )
-from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds, shape_numel
 
 
 def _scale_for_dtype(flops: float, x: Tensor) -> float:

@@ -11,7 +11,7 @@ from functools import partial
 
 from torch import Tensor
 
-from simdist.workloads.flops.operation import Formula, Operation, first_output, multiply_adds
+from simdist.counting.operation import Formula, Operation, first_output, multiply_adds
 
 
 def _forward(op: Operation, x: str, transposed: bool | None = None) -> float:

@@ -1,0 +1,72 @@
+"""The counted work of encoding and decoding one message."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from types import MethodType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from simdist.counting.counter import WorkCounter, hide_work
+from simdist.counting.meta_operators import META, list_tensors
+from simdist.counting.work import Work
+from simdist.program.random import stream
+
+#: A codec that reads values is counted on at most so many. They take several thread blocks, as a long message does.
+_SAMPLE_ELEMENTS = 2**16
+
+
+def count_coding(codec: Any, length: int, dtype: torch.dtype, has_fixed_size: bool) -> tuple[Work | None, Work | None]:
+    """Return the work of encoding a message and of decoding it, or None where that cannot be counted.
+
+    Writing the result is left out, as is the decoder's reading of the payload. The work of decoding a payload of
+    variable size depends on the data.
+    """
+    # A bound method compares its object by identity.
+    return _count_coding(MethodType(id, codec), length, dtype, has_fixed_size)
+
+
+@lru_cache(maxsize=4096)
+def _count_coding(
+    handle: MethodType, length: int, dtype: torch.dtype, has_fixed_size: bool
+) -> tuple[Work | None, Work | None]:
+    with hide_work(), warnings.catch_warnings(action="ignore"):
+        for has_values in (False, True) if has_fixed_size else (True,):
+            size = min(length, _SAMPLE_ELEMENTS) if has_values else length
+            try:
+                works = _count_round_trip(handle.__self__, size, dtype, has_values)
+            except Exception:  # User code can raise anything. The real call reports its own errors.
+                continue
+            encode, decode = (work.scale(length / max(1, size)) for work in works)
+            return encode, decode if has_fixed_size else None
+    return None, None
+
+
+def _count_round_trip(codec: Any, length: int, dtype: torch.dtype, has_values: bool) -> tuple[Work, Work]:
+    def make_noise() -> Callable[[Sequence[int]], Tensor]:
+        generator = stream(0, "noise")
+        return lambda shape: torch.rand(tuple(shape), generator=generator)
+
+    def count(function: Callable[[], Any], inputs: Sequence[Tensor]) -> tuple[list[Tensor], Work]:
+        counter = WorkCounter(inputs, is_plan=not has_values)
+        with counter.watch():
+            results = list_tensors(function())
+        written = counter.flow.written_bytes
+        counter.flow.store(results)
+        parts = [counter.elementwise_work, *counter.matrix_work]
+        flops, memory_bytes, kernels = (sum(part[index] for part in parts) for index in range(3))
+        return results, Work(flops, memory_bytes - counter.flow.written_bytes + written, kernels)
+
+    if has_values:
+        x = torch.randn(1, length, generator=stream(0, "counting")).to(dtype)
+    else:
+        x = torch.empty(1, length, dtype=dtype, device=META)
+    inner = torch.promote_types(dtype, torch.float32)
+    payload, encode = count(lambda: codec.encode(x.to(inner), make_noise()), [x])
+    _, decode = count(lambda: codec.decode(tuple(payload), length, inner, make_noise()), payload)
+    read = sum(part.nbytes for part in payload)
+    return encode, decode._replace(memory_bytes=max(0, decode.memory_bytes - read))

@@ -1,0 +1,197 @@
+"""The counted work of one call of an optimizer or compressor, and its simulated time between the call's messages.
+
+A call is repeated for one worker on meta tensors, once for each set of shapes. If it reads a step counter, it is
+repeated for each place in the method's ``step_pattern``. The count therefore depends neither on the engine, nor on the
+step at which a run resumes, nor on a shortcut that the real call takes. A method that reads other values is counted on
+random ones.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Coroutine, Hashable, Sequence
+from contextlib import closing
+from functools import lru_cache
+from types import MethodType
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from simdist.counting.counter import WorkCounter, hide_work
+from simdist.counting.stand_ins import StandIns, answer_alone
+from simdist.counting.work import Work, find_excess, merge_work
+from simdist.errors import warn_caller
+from simdist.program.interception import insert_compute, is_device_compute
+from simdist.program.requests import Collective, Compute, Offer
+from simdist.program.state_serialization import iter_tensors
+from simdist.program.step_pattern import StepPattern
+from simdist.settings import Settings, is_built_in
+
+_MAX_COUNTS = 2**13
+#: The counts of this process, by method and shapes, and then by the phases of the counters if the method reads them.
+_counts: dict[Hashable, Count] = {}
+
+
+class Count(NamedTuple):
+    """The work of one call.
+
+    Attributes:
+        matrix_work: the matmuls and factorizations before each of the call's waves of messages, and after the last.
+        declared: the work that the call has requested itself.
+        failure: why the call could not be counted, if so.
+    """
+
+    matrix_work: tuple[Sequence[Work], ...] = ((),)
+    elementwise: Work = Work()
+    declared: tuple[Work, ...] = ()
+    reads_counters: bool = False
+    failure: str = ""
+
+    def list_parts(self) -> list[Work]:
+        return [self.elementwise, *(part for parts in self.matrix_work for part in parts)]
+
+    def select_parts(self, index: int, is_last: bool) -> list[Work]:
+        """Return the matrix work before wave ``index``, or all that remains if the call ends after so many waves."""
+        *earlier, last = self.matrix_work
+        chosen = [*earlier[index:], last] if is_last else earlier[index : index + 1]
+        return [part for parts in chosen for part in parts]
+
+    def add_declared(self, others: Sequence[Work] = ()) -> Count:
+        """Return this count with all that ``declared`` and ``others`` have in excess of it."""
+        excess = find_excess([*self.declared, *others], self.list_parts())
+        elementwise, *last = merge_work([self.elementwise, *self.matrix_work[-1], *excess])
+        return self._replace(matrix_work=(*self.matrix_work[:-1], last), elementwise=elementwise)
+
+
+def count_call(
+    method: Settings,
+    key: Hashable,
+    stand_ins: StandIns,
+    call: Callable[[Any], Coroutine[Any, Any, Any]],
+    finish: Callable[[Count], Count] = Count.add_declared,
+) -> Count:
+    """Return ``finish`` of the work of ``call(stand-ins)``. ``key`` has all else that the two depend on."""
+    settings, pattern = _describe_method(MethodType(id, method))  # a bound method compares its object by identity
+    key = settings, key, stand_ins.key
+    known = _counts.get(key)
+    if known is not None and not known.reads_counters:
+        return known
+    phases = stand_ins.read_phases(pattern)
+    if (count := _counts.get((key, phases))) is not None:
+        return count
+    if is_built_in(method):
+        count = finish(_count_anyhow(stand_ins, phases, call, may_cache=False))
+    else:  # an integer in a user's state may be no counter, so it keeps its value
+        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), call, may_cache=known is None))
+    if len(_counts) >= _MAX_COUNTS:
+        _counts.clear()
+    if not (count.failure and stand_ins.is_plan):
+        _counts.setdefault(key, count)
+        _counts[key, phases] = count
+    return count
+
+
+@lru_cache(maxsize=256)
+def _describe_method(handle: MethodType) -> tuple[Hashable, StepPattern | None]:
+    """Return a key for the settings of ``handle.__self__``, and its pattern if that can be relied on."""
+    method: Any = handle.__self__
+    settings = [(key, type(value), value) for key, value in method if key != "lr"]
+    is_declared = is_built_in(method) or not {"step_pattern", "cycle"}.isdisjoint(vars(type(method)))
+    return (type(method), repr((settings, method.__pydantic_private__))), method.step_pattern if is_declared else None
+
+
+def _count_anyhow(
+    stand_ins: StandIns,
+    phases: tuple[int | None, ...],
+    call: Callable[[Any], Coroutine[Any, Any, Any]],
+    may_cache: bool,
+) -> Count:
+    failure = ""
+    with hide_work(), warnings.catch_warnings(action="ignore"):
+        for has_values in (False,) if stand_ins.is_plan else (False, True):
+            try:
+                count, has_drawn = _count(*stand_ins.make(phases, has_values), call, stand_ins.is_plan)
+                if has_drawn and may_cache:  # the method may have cached what it made of the random numbers
+                    count, _ = _count(*stand_ins.make(phases, has_values), call, stand_ins.is_plan)
+                return count._replace(reads_counters=count.reads_counters or stand_ins.has_integers)
+            except (Exception, SystemExit) as error:  # User code can raise anything. The real call reports its own.
+                failure = f"{type(error).__name__}: {error}".partition("\n")[0]
+    return Count(reads_counters=True, failure=failure)
+
+
+def _count(
+    values: Any, inputs: Sequence[Tensor], call: Callable[[Any], Coroutine[Any, Any, Any]], is_plan: bool
+) -> tuple[Count, bool]:
+    """Return the work of ``call(values)``, and whether it has drawn random numbers."""
+    counter = WorkCounter(inputs, is_plan)
+    flow = counter.flow
+    matrix_work = []
+    declared: list[Work] = []
+    answers: list[Any] | None = None
+    with closing(call(values)) as coroutine:
+        while True:
+            try:
+                with counter.watch():
+                    wave = coroutine.send(answers and tuple(answers))
+            except StopIteration as stop:
+                flow.store(iter_tensors(stop.value))
+                matrix_work.append(merge_work(counter.matrix_work))
+                count = Count(tuple(matrix_work), counter.elementwise_work, tuple(declared), counter.has_read)
+                return count, counter.has_drawn
+            if isinstance(wave, Offer):
+                answers = None
+                continue
+            answers = [answer_alone(one) if isinstance(one, Collective) else None for one in wave]
+            declared += [_to_work(one) for one in wave if is_device_compute(one)]
+            messages = [pair for pair in zip(wave, answers, strict=True) if pair[1] is not None]
+            for request, answer in messages:
+                sent = flow.select_tracked([request.tensor])
+                flow.store(sent)
+                flow.add_inputs([answer], sent, flow.are_coded(sent))
+            if any(not request.label.free for request, _ in messages):
+                matrix_work.append(merge_work(counter.matrix_work))
+                counter.matrix_work.clear()
+
+
+async def charge_work[T](
+    coroutine: Coroutine[Any, Any, T],
+    name: str,
+    counts: Sequence[Count],
+    request: Callable[[int, Work], Compute],
+    is_elementwise_first: bool = False,
+) -> T:
+    """Run the real call ``coroutine``, spend the time of ``counts`` between its messages, and return its result.
+
+    The call's own requests for compute add only what they have in excess.
+
+    Args:
+        name: the method's name, for a warning.
+        counts: the work of concurrent parts of the call.
+        request: describes work of the part with the given index.
+        is_elementwise_first: whether elementwise work precedes the first message, instead of following the last.
+    """
+
+    def list_requests(index: int, declared: Sequence[Compute] | None) -> list[Compute]:
+        is_last = declared is not None
+        parts = [count.select_parts(index, is_last) for count in counts]
+        if index == 0 if is_elementwise_first else is_last:
+            parts = [[*own, count.elementwise] for own, count in zip(parts, counts, strict=True)]
+        # The real declarations may depend on values that the count did not have.
+        if declared and (works := list(map(_to_work, declared))) != [x for count in counts for x in count.declared]:
+            excess = find_excess(works, [part for count in counts for part in count.list_parts()])
+            parts[0] = merge_work([*parts[0], *excess])
+        return [request(i, part) for i, own in enumerate(parts) for part in own if part.flops or part.memory_bytes]
+
+    result = await insert_compute(coroutine, list_requests)
+    if failure := next((count.failure for count in counts if count.failure), ""):
+        warn_caller(
+            f"{name}: its operators cannot be counted on random values ({failure}), so only the work that it declares "
+            "is timed. Declare all of it with worker.compute"
+        )
+    return result
+
+
+def _to_work(request: Any) -> Work:
+    is_batched = request.label.scope is None or request.label.scope.is_batched
+    format = "" if request.work == "elementwise" else request.format
+    return Work(request.flops, request.memory_bytes, request.kernels, request.work, format, 0, is_batched)
