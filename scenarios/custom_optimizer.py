@@ -8,7 +8,7 @@
 The saved scenario.yaml refers to this file by path, so `simdist run runs/custom-optimizer` repeats the run.
 """
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -38,8 +38,6 @@ class NormalizedMomentum(Rule):
     name: str = "normalized_momentum"
     mu: float = 0.95
 
-    # FLOPs per local parameter element, used to simulate compute time.
-    operations: ClassVar[float] = 8.0
     supports_stacking = True  # leading dimensions may index workers
 
     def rule_for(self, role: str) -> Rule:

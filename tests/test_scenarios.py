@@ -51,6 +51,7 @@ SMALLER: dict[str, list[str]] = {
     "custom_optimizer": SMALL_GPT,
     "custom_orth_dion": [*SMALL_GPT, "optimizer.rank=4"],
     "custom_schedule": SMALL_GPT,
+    "custom_shrinking_rank": [*SMALL_GPT, "optimizer.rank=6"],
     "custom_topology": SMALL_GPT,
     "local_steps": [*SMALL_GPT, "schedule.every=2"],
     "low_communication": SMALL_GPT,

@@ -22,6 +22,7 @@ _NAMES = {
     "simdist.codecs.config": ["CodecName"],
     "simdist.communication.algorithms": ["Moves", "Phase", "Plan", "Ring"],
     "simdist.errors": ["InputError"],
+    "simdist.exchange": ["Channel"],
     "simdist.network": [
         "add_link",
         "ClientServer",
@@ -38,6 +39,7 @@ _NAMES = {
         "AdamW",
         "NAdam",
         "Dion",
+        "FollowsProgress",
         "GroupedAdamW",
         "Muon",
         "OrthDion",
@@ -153,6 +155,7 @@ MEMBERS = {
     "codecs.VariableLengthCodec": "expected_ratio compress decompress estimate_size",
     "communication.algorithms.Moves": "source target start stop adds where",
     "communication.algorithms.Plan": "name phases sent",
+    "exchange.Channel": "axis worker key step",
     "network.Topology": "graph",
     "optim.OrthDion": "__init__ sent_bytes add_param_group step average_replicas compute_grad_norm state_dict "
     "consolidate_state_dict merged_state_dict load_state_dict",
@@ -160,6 +163,7 @@ MEMBERS = {
     "optimizers.Rule": "lr weight_decay name elementwise operations by_matrix adapts_costs needs_closure "
     "supports_unequal_owners supports_stacking cycle step_pattern multiple count_smallest_batch check syncs_replicas "
     "rule_for decayed init couples_stacks prepare_step prepare_with_closure update evaluated describe_state",
+    "optimizers.FollowsProgress": "run_length progress with_run_length",
     "optimizers.Stack": "names shape rows count decay mesh fans local_numel counter padding per_matrix",
     "optimizers.Closure": "average_loss multiply_hessian",
     "optimizers.StepInputs": "stack x grad state",

@@ -30,6 +30,8 @@ _FACTORIES = frozenset(
 )
 _GATHERS = frozenset({"gather", "index", "index_select", "take"})
 _SCATTERS = frozenset({"scatter", "scatter_add", "scatter_reduce", "index_put", "index_add", "index_copy", "put"})
+#: Operators for whose result the host waits.
+_READS = frozenset({"_local_scalar_dense", "nonzero", "masked_select", "equal"})
 _SEEDED_DRAWS = (torch.ops.aten.rand.generator, torch.ops.aten.randn.generator)
 _active = ContextVar["WorkCounter | None"]("counter", default=None)
 
@@ -90,9 +92,10 @@ class WorkCounter(EagerDispatchMode):
         given = list_tensors([value for key, value in op.arguments.items() if key != "out"])
         operands = [] if name in _FACTORIES else flow.select_tracked(given)
         results = list_tensors([op.out, *map(op.arguments.get, list_written_arguments(func))])
-        if name == "_local_scalar_dense":
+        if name in _READS:
             self.has_read |= not operands
-            flow.store(operands)
+            if operands:
+                flow.synchronize(operands, results)
         elif torch.Tag.nondeterministic_seeded in func.tags:
             self.has_drawn = True
             flow.add_elementwise(operands, results)

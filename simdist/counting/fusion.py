@@ -2,7 +2,8 @@
 
 A result that only feeds other elementwise operators stays in registers. It is *stored* if it leaves the method, in a
 message or as an output. Its kernel then reads the stored tensors that it was computed from. All results of one *stage*
-share a kernel, and a new stage begins after a message, or after a reduction whose result many thread blocks need.
+share a kernel, and a new stage begins after a message, a read of values, or a reduction whose result many thread
+blocks need.
 
 The elementwise operators before and after a matmul or factorization are fused with it, so they add no traffic for its
 operands and results.
@@ -56,6 +57,7 @@ class FusedKernels:
     def __init__(self) -> None:
         self._values: dict[StorageWeakRef, _Value] = {}
         self._reads: dict[int, set[_Read]] = defaultdict(set)
+        self._first_stage = 0
         self.written_bytes = 0
 
     @property
@@ -88,7 +90,7 @@ class FusedKernels:
         """Track the results of an operator that is fused. It reads at most ``limit`` bytes of each operand."""
         is_coded = self.are_coded(operands)
         size = max((x.numel() for x in results), default=0)
-        stage = 0
+        stage = self._first_stage
         reads: frozenset[_Read] = frozenset()
         for x in operands:
             key, numel = _identify(x), count_distinct(x)
@@ -114,6 +116,12 @@ class FusedKernels:
                 self._values[_identify(x)] = value._replace(reads=frozenset())
         stage = max((self._values[_identify(x)].stage for x in operands), default=0)
         self._values |= {_identify(x): _Value(stage, frozenset()) for x in results}
+
+    def synchronize(self, operands: Sequence[Tensor], results: Sequence[Tensor]) -> None:
+        """Track an operator that the host waits for, so that no later one is fused with an earlier one."""
+        self.store(operands)
+        self.add_inputs(results, after=operands)
+        self._first_stage = 1 + max(self._first_stage, *(self._values[_identify(x)].stage for x in operands))
 
     def store(self, tensors: Iterable[Tensor]) -> None:
         """Charge the kernels that compute ``tensors`` and write them to memory."""

@@ -23,6 +23,7 @@ from simdist.counting.work import Work, find_excess, merge_work
 from simdist.errors import warn_caller
 from simdist.program.interception import insert_compute, is_device_compute
 from simdist.program.requests import Collective, Compute, Offer
+from simdist.program.run_length import FollowsProgress
 from simdist.program.state_serialization import iter_tensors
 from simdist.program.step_pattern import StepPattern
 from simdist.settings import Settings, is_built_in
@@ -97,6 +98,7 @@ def _describe_method(handle: MethodType) -> tuple[Hashable, StepPattern | None]:
     method: Any = handle.__self__
     settings = [(key, type(value), value) for key, value in method if key != "lr"]
     is_declared = is_built_in(method) or not {"step_pattern", "cycle"}.isdisjoint(vars(type(method)))
+    is_declared &= not isinstance(method, FollowsProgress)
     return (type(method), repr((settings, method.__pydantic_private__))), method.step_pattern if is_declared else None
 
 
@@ -162,7 +164,7 @@ async def charge_work[T](
 ) -> T:
     """Run the real call ``coroutine``, spend the time of ``counts`` between its messages, and return its result.
 
-    The call's own requests for compute add only what they have in excess.
+    The call's own requests for compute are dropped, as far as the counts have seen them too.
 
     Args:
         name: the method's name, for a warning.
@@ -176,9 +178,8 @@ async def charge_work[T](
         parts = [count.select_parts(index, is_last) for count in counts]
         if index == 0 if is_elementwise_first else is_last:
             parts = [[*own, count.elementwise] for own, count in zip(parts, counts, strict=True)]
-        # The real declarations may depend on values that the count did not have.
-        if declared and (works := list(map(_to_work, declared))) != [x for count in counts for x in count.declared]:
-            excess = find_excess(works, [part for count in counts for part in count.list_parts()])
+        if declared:  # in a branch on values that the count did not take, they add to it in full
+            excess = find_excess(list(map(_to_work, declared)), [part for one in counts for part in one.declared])
             parts[0] = merge_work([*parts[0], *excess])
         return [request(i, part) for i, own in enumerate(parts) for part in own if part.flops or part.memory_bytes]
 

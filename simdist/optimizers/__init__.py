@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from simdist.optimizers.base import Closure, Decay, MeshShape, Rule, Stack, StepInputs, optimizers
 from simdist.optimizers.moments import start_average
 from simdist.optimizers.param_groups import Assignment, stacks
+from simdist.program.run_length import FollowsProgress
 from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ __all__ = [
     "Assignment",
     "Closure",
     "Decay",
+    "FollowsProgress",
     "MeshShape",
     "Rule",
     "Stack",

@@ -137,15 +137,15 @@ async def apply_update(
     return new, new_state
 
 
-def apply_timed_update(
+async def apply_timed_update(
     a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, donation: Donation | None = None
-) -> Coroutine[Any, Any, tuple[Tensor, Any]]:
-    """Return :func:`apply_update`, which then also spends the time of the operators that the out-of-place step runs."""
+) -> tuple[Tensor, Any]:
+    """Run :func:`apply_update`, and spend the time of the operators that the out-of-place step runs."""
     count = Count() if a.rule._declares_work else _count_update(a, (x, grad, state), worker)
     update = apply_update(a, x, grad, state, lr, worker, donation)
     if a.rule._declares_work or count.failure:
         update = _declare_traffic(a, update, worker)
-    return charge_work(update, a.rule.name, [count], partial(_request, worker, a.stack))
+    return await charge_work(update, a.rule.name, [count], partial(_request, worker, a.stack))
 
 
 def _count_update(a: Assignment, values: tuple[Tensor, Tensor, Any], worker: Worker) -> Count:

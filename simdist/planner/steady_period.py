@@ -23,6 +23,7 @@ from simdist.planner.step_patterns import (
 )
 from simdist.planner.step_skipping import StepSkipper
 from simdist.planner.steps import StepEstimates
+from simdist.program.run_length import follows_progress
 from simdist.program.step_pattern import StepPattern
 from simdist.scenario import Scenario
 from simdist.schedules import Job, Schedule
@@ -44,6 +45,8 @@ _CHECKED_ROUNDS = 24
 #: Such a class is also sampled around these steps, which most round intervals divide, and at its integer settings.
 _PROBED_STEPS = (2048, 6000)
 _MAX_PROBED_STEP = 100_000
+#: The length of the run that is traced if the optimizer follows a run's progress.
+_PROGRESS_STEPS = 50
 
 
 class UndeclaredPatternError(InputError):
@@ -111,6 +114,8 @@ class SteadyPeriodPlanner:
         Raises:
             InputError: if the start-up or the period is too long, or a user's class needs to declare them.
         """
+        if follows_progress(self._scenario.optimizer.unwrap()):
+            return self._sample_progress()
         notes = self._check_custom_patterns()
         first, length = self._locate_period()
         skipped = self._skip_filling(first, length)
@@ -140,6 +145,20 @@ class SteadyPeriodPlanner:
             notes.append(f"the method's first {last:,} steps keep changing, so they are estimated from a sample")
         steady = (recording.select if is_sample else recording.select_cycle)(sources[skipped : skipped + length])
         return StepEstimates(steady, estimates.held, (*estimates.notes, *notes), startup)
+
+    def _sample_progress(self) -> StepEstimates:
+        """Return a short run, whose mean step stands for that of any length, since both pass through all progress."""
+        name = type(self._scenario.optimizer.unwrap()).__name__
+        pattern = combine_patterns(self._patterns)
+        if pattern.startup > self._scenario.steps:
+            raise InputError(
+                f"steps: got none for {name}, which follows the run's progress and has a start-up of "
+                f"{pattern.startup:,} steps; expected the run's length, as in --set steps=10000"
+            )
+        steps = math.ceil(max(_PROGRESS_STEPS, self._least_steps) / pattern.period) * pattern.period
+        estimates = self._make_run(steps)[1](None)
+        note = f"{name} follows the run's progress, so a step is the mean of a whole run of {steps:,} steps"
+        return estimates._replace(notes=(*estimates.notes, note))
 
     def _locate_period(self) -> tuple[int, int]:
         """Return the number of steps before the planned period, which starts with a round, and its length."""

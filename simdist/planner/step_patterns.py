@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import reduce
 from typing import NamedTuple
 
+from simdist.program.run_length import follows_progress
 from simdist.program.step_pattern import StepPattern
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import iter_settings
@@ -60,6 +61,8 @@ def list_method_patterns(scenario: Scenario, job: Job, rounds: StepPattern) -> l
     schedule = scenario.schedule
     outer = schedule.averages("replicas", job)
     patterns = [MethodPattern(job.rule, job.rule.step_pattern)]
+    if follows_progress(job.rule):
+        patterns.append(MethodPattern(job.rule, StepPattern(startup=job.steps)))
     if job.swa is not None:
         patterns.append(MethodPattern(job.swa, StepPattern(job.swa.every, job.swa.start)))
     if job.compressions.shards is not None:

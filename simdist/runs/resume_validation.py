@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
+from simdist.program.run_length import follows_progress
 from simdist.storage.config_diff import diff_configs
 
 if TYPE_CHECKING:
@@ -117,6 +118,8 @@ def _replace_paths_with_hashes(text: str, code: Mapping[str, str]) -> str:
 def _describe_steps_change(before: int, now: Scenario, step: int) -> list[str]:
     if reason := now.schedule.explain_fixed_steps():
         return [f"steps was {before} and is now {now.steps}, but under schedule {now.schedule.name!r} {reason}"]
+    if follows_progress(now.optimizer.unwrap()):
+        return [f"steps was {before} and is now {now.steps}, but the optimizer follows the run's progress"]
     if now.steps <= step:
         return [f"steps was {before} and is now {now.steps}, but {step} steps are already done"]
     rates = [[now.lr_schedule.at(done, steps, 1.0) for done in range(step)] for steps in (before, now.steps)]

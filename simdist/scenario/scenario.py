@@ -25,6 +25,7 @@ from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.device_kernels import run_gpu_kernels, time_gpu_kernels
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
+from simdist.program.run_length import set_run_length
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.loss_settings import LossSettings
@@ -341,7 +342,7 @@ def torch_dtype(name: str) -> torch.dtype:
 
 def select_timed_rule(scenario: Scenario) -> Rule:
     """Return the optimizer that updates the parameters, and records the costs of the simulated device's kernels."""
-    rule = scenario.optimizer.unwrap()
+    rule = set_run_length(scenario.optimizer.unwrap(), scenario.steps)
     if not scenario.compute.sheet.kernels:
         return rule
     runs_on_gpu = scenario.engine.device.startswith("cuda") and scenario.dtype != "float64"

@@ -26,6 +26,7 @@ from simdist.planner.core import RunEstimate, plan
 from simdist.planner.retiming import retime_step
 from simdist.planner.steady_period import UndeclaredPatternError, fit_pattern
 from simdist.program import StepPattern
+from simdist.program.run_length import follows_progress
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.callbacks import OnStep
 from simdist.scenario import Scenario
@@ -226,6 +227,9 @@ def _check_default_plan(case: Case) -> str | None:
     declared = scenario.schedule.find_step_pattern(scenario.mesh.shape, steps)
     if declared.random or declared != scenario.schedule.find_step_pattern(scenario.mesh.shape, 2 * steps):
         case.skipped[part] = "the schedule has no steady period"
+        return None
+    if follows_progress(scenario.optimizer.unwrap()):
+        case.skipped[part] = "the optimizer follows the run's progress"
         return None
     try:
         long = case.reference if steps == scenario.steps else case.record("long", {"steps": steps})

@@ -89,7 +89,7 @@ def test_the_shards_of_a_replica_factorize_each_gram_matrix_once(monkeypatch):
     factorize_gram, calls = sharded_qr.factorize_gram, []
 
     def spy(gram, *arguments, **options):
-        calls.append(gram)
+        calls.extend([] if gram.is_meta else [gram])
         return factorize_gram(gram, *arguments, **options)
 
     def train():

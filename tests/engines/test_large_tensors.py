@@ -114,7 +114,13 @@ def test_failure_during_an_in_place_update_saves_no_partial_state(tmp_path, monk
 
 def test_stacked_replicas_update_their_residuals_in_place(tmp_path, monkeypatch):
     lower_thresholds(monkeypatch)
-    monkeypatch.setattr(LowRankOptimizer, "_step", None)
+    plain = LowRankOptimizer._step
+
+    def count_only(self, stack, x, *others):
+        assert x.is_meta
+        return plain(self, stack, x, *others)
+
+    monkeypatch.setattr(LowRankOptimizer, "_step", count_only)
     run = train(tmp_path, engine={"name": "stacked"}, evaluation={"every": 0}, **ORTH_DION, workload=BYTE_GPT)
     assert run.summary["status"] == "done"
 

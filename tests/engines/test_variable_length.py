@@ -7,6 +7,7 @@ import torch
 
 import simdist
 from simdist.codecs import VariableLengthCodec, codec_named
+from simdist.counting.counter import is_counting
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import LocalEngine
 from simdist.engines.variable_length import support_variable_length
@@ -133,7 +134,7 @@ class Spy(VariableLengthCodec):
 
     def compress(self, x, noise):
         data = codec_named("threshold(relative=1)").compress(x, noise)
-        ENCODED.append((len(x), len(data)))
+        ENCODED.extend([] if is_counting() else [(len(x), len(data))])
         return data
 
     def decompress(self, data, length, dtype, noise):

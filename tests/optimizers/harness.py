@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, cast
 
 import pytest
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Assignment, MeshShape, Rule, stacks
+from simdist.optimizers.cost_accounting import apply_timed_update
 from simdist.program import Axis, Label, Mesh, Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import RANK_LOSS
@@ -51,7 +53,7 @@ class Transfer:
 class Outcome:
     """Results (one per worker, or one for the cohort), transfers and FLOPs of one worker, its observations.
 
-    FLOPs are those that rules book by themselves, beyond the pass over all numbers (test_booking.py).
+    FLOPs are those that rules declare, or in a ``timed`` run those of their matmuls and factorizations.
     """
 
     results: list[Any]
@@ -125,7 +127,7 @@ class Driver:
                 assert len({type(request) for request in requests}) == 1
                 if isinstance(first, Compute):
                     assert len({request.flops for request in requests}) == 1
-                    outcome.flops += first.flops
+                    outcome.flops += first.flops * (first.what != "update")
                     columns.append([None] * len(requests))
                     continue
                 assert len({request.label for request in requests}) == 1
@@ -288,6 +290,7 @@ def train(
     dtype: torch.dtype = torch.float64,
     measure: bool = False,
     before: Before | None = None,
+    timed: bool = False,
 ) -> Outcome:
     """Train with base traffic as FSDP, DDP or HSDP does it; results are :class:`Trained`.
 
@@ -329,7 +332,8 @@ def train(
                 rate = chosen.lr if lr is None else lr
                 if before is not None:
                     xs[i], grad, states[i] = before(step, assignment, xs[i], grad, states[i], worker)
-                xs[i], states[i] = await chosen.update(stack, xs[i], grad, states[i], rate, labelled)
+                update = partial(apply_timed_update, assignment) if timed else partial(chosen.update, stack)
+                xs[i], states[i] = await update(xs[i], grad, states[i], rate, labelled)
         full = {}
         for assignment, x, dim in zip(assignments, xs, rows, strict=True):
             whole = await worker.mesh.measuring().shards.all_gather(x, dim)

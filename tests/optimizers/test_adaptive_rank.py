@@ -221,7 +221,7 @@ def test_huge_gamma_equals_the_fixed_rank_optimizer(
     driver: Driver, mesh: MeshShape, adaptive: AdaptiveRankOptimizer, fixed: Rule
 ) -> None:
     """The same numbers and the same bytes, to the last bit."""
-    one, other = (train(driver, mesh, rule, PARAMETERS[:3], gradient) for rule in (adaptive, fixed))
+    one, other = (train(driver, mesh, rule, PARAMETERS[:3], gradient, timed=True) for rule in (adaptive, fixed))
     for name, value in one.results[0].parameters.items():
         assert torch.equal(value, other.results[0].parameters[name])
     assert one.transfers == other.transfers

@@ -15,6 +15,7 @@ from simdist.optimizers import Muon, Rule, Stack
 from simdist.program import Worker
 from simdist.program.state_serialization import iter_tensors
 from simdist.scenario import EvaluationSettings
+from simdist.workloads import Teacher
 from tests.engines.test_dry_run import CPU, scenario, steps_of
 from tests.optimizers.catalogue import CASES
 
@@ -50,21 +51,14 @@ def test_what_a_worker_passes_over_does_not_grow_with_replicas() -> None:
     assert moved[1:] == [pytest.approx(moved[0])] * 2
 
 
-@pytest.mark.parametrize(
-    ("settings", "kinds"),
-    [
-        ({"name": "muon_bp"}, {"newton_schulz"}),
-        ({"name": "ef21_muon", "rank": 1, "server": "bf16"}, {"compress", "low rank", "model"}),
-    ],
-)
-def test_work_on_own_rows_excludes_dummies(settings: dict[str, Any], kinds: set[str]) -> None:
-    costs = []
-    for form in ("owner", "gather"):  # only owners need padding
-        (_, step), _ = steps_of(scenario((1, 4), optimizer={**settings, "lr": 0.1, "form": form}), META, 2)
-        ops = [op for wave in step for op in wave if isinstance(op, ComputeOp) and op.what in kinds]
-        assert {op.what for op in ops} == kinds
-        costs.append(sorted((op.flops, op.memory_bytes, op.numbers) for op in ops))
-    assert costs[0] == costs[1]
+@pytest.mark.parametrize("settings", [{"name": "muon_bp"}, {"name": "orth_dion", "rank": 2}], ids=str)
+def test_work_on_own_rows_excludes_dummies(settings: dict[str, Any]) -> None:
+    flops = []
+    for matrices in (3, 4):  # three are padded
+        workload = Teacher(rows=12, columns=7, matrices=matrices)
+        (_, step), _ = steps_of(scenario((1, 4), optimizer={**settings, "lr": 0.1}, workload=workload), META, 2)
+        flops.append(next(op.flops for wave in step for op in wave if getattr(op, "what", "") == "matmuls"))
+    assert flops[0] == 3 / 4 * flops[1]
 
 
 class Faulty(Rule):

@@ -188,7 +188,7 @@ def test_gathered_bytes_and_work() -> None:
     """Gathering sends once, and every worker repeats what owners share."""
     mesh, parameters = MeshShape(1, 4), [Parameter(f"p{i}", (8, 6)) for i in range(4)]
     owner, gather = (
-        train(Cohort(), mesh, Dion2(lr=0.1, form=form), parameters, random_gradient(parameters), steps=1)
+        train(Cohort(), mesh, Dion2(lr=0.1, form=form), parameters, random_gradient(parameters), 1, timed=True)
         for form in ("owner", "gather")
     )
     # one row of each matrix there and back, against one row of each to three others
@@ -200,7 +200,7 @@ def test_gathered_bytes_and_work() -> None:
 def test_smaller_matrices_cost_less_work() -> None:
     mesh, parameters = MeshShape(1, 1), [Parameter("a", (8, 12))]
     quarter, whole = (
-        train(Cohort(), mesh, Dion2(lr=0.1, fraction=f), parameters, random_gradient(parameters), steps=1).flops
+        train(Cohort(), mesh, Dion2(lr=0.1, fraction=f), parameters, random_gradient(parameters), 1, timed=True).flops
         for f in (0.25, 1.0)
     )
     assert quarter < whole / 4

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 import torch
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp
+from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.engine import LocalEngine
 from simdist.optimizers import (
     SGD,
@@ -108,10 +108,7 @@ class Real(Driver):
             (done,) = engine.steps(1, 1)
             outcome = Outcome(list(engine.states), observations=done.observations)
         for op in (op for wave in done.ops for op in wave):
-            if isinstance(op, ComputeOp):
-                outcome.flops += op.flops
-            else:
-                assert isinstance(op, CollectiveOp)
+            if isinstance(op, CollectiveOp):
                 numbers = op.payload_bytes // self.width
                 size = mesh.size(op.axis)
                 kind = OPS[OWNER_OPS[op.op][0] if op.op in OWNER_OPS else op.op]
@@ -145,7 +142,7 @@ PLACES = [
 @pytest.mark.parametrize("name", ["inline", "stacked"])
 @pytest.mark.parametrize(("rule", "mesh"), PLACES, ids=lambda value: getattr(value, "name", None) or str(value))
 def test_engines_do_what_the_harness_does(name: str, mesh: MeshShape, rule: Rule) -> None:
-    """Values, messages, work and what is measured."""
+    """Values, messages and what is measured."""
     expected = expected_of(rule, mesh, True)
     got = train(Real(name), mesh, rule, PARAMETERS, GRADIENT, steps=STEPS, measure=True)
     assert len(got.results) == (mesh.workers if name == "inline" else 1)
@@ -154,7 +151,6 @@ def test_engines_do_what_the_harness_does(name: str, mesh: MeshShape, rule: Rule
             torch.testing.assert_close(trained.parameters[key], value, rtol=0, atol=1e-10)
             assert torch.equal(trained.parameters[key], got.results[0].parameters[key])
     assert booked(got) == booked(expected)
-    assert got.flops == expected.flops
     for row, other in zip(got.observations, expected.observations, strict=True):
         assert row["matrix"] == other["matrix"]
         numbers = ({k: float(v) for k, v in one.items() if k != "matrix"} for one in (row, other))

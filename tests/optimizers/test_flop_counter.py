@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from simdist.linalg.costs import cholesky_cost
 from simdist.optimizers.torch_bridge.flop_counter import OptimizerFlopCounter
 
 N = 48
@@ -13,19 +14,19 @@ TALL = torch.eye(2 * N, N)
 @pytest.mark.parametrize(
     ("operation", "work", "flops", "kernels"),
     [
-        (lambda: torch.linalg.cholesky(SQUARE), "factorisation", 2 * N**3 / 3, N / 2),
+        (lambda: torch.linalg.cholesky(SQUARE), "factorisation", 2 * N**3 / 3, cholesky_cost(N, 2).kernels),
         (lambda: torch.linalg.inv(SQUARE), "factorisation", 2 * 2 * N**3, N),
         (lambda: torch.linalg.lu_factor(SQUARE), "factorisation", 2 * 2 * N**3 / 3, N / 2),
         (lambda: torch.geqrf(TALL), "factorisation", 2 * N**2 * (2 * N - N / 3), N / 2),
-        (lambda: torch.linalg.qr(TALL), "factorisation", 4 * N**2 * (2 * N - N / 3), N),
-        (lambda: torch.linalg.solve(SQUARE, SQUARE[..., :8]), "factorisation", 2 * (2 * N**3 / 3 + 16 * N**2), N / 4),
+        (lambda: torch.linalg.qr(TALL), "factorisation", 4 * N**2 * (2 * N - N / 3), 8 + 1.5 * N),
+        (lambda: torch.linalg.solve(SQUARE, SQUARE[..., :8]), "factorisation", 2 * (2 * N**3 / 3 + 16 * N**2), N / 2),
         (lambda: torch.linalg.solve_triangular(SQUARE, SQUARE[..., :8], upper=True), "solves", 16 * N**2, None),
     ],
 )
 def test_a_factorization_has_its_textbook_cost(operation, work, flops, kernels):
     with OptimizerFlopCounter() as counter:
         operation()
-    [cost] = [cost for cost in counter.costs if cost.work == work]
+    [cost] = [cost for cost in counter.costs if cost.kind == work]
     assert cost.flops == pytest.approx(flops, rel=0.05)
     assert kernels in (None, cost.kernels)
 

@@ -68,7 +68,9 @@ def test_block_steps_do_less_work() -> None:
     """A 12 x 12 matrix on four shards: three rows each, so 4 s^2 l + 2 s^3 with s = 3 in place of s = 12."""
     parameters = [Parameter(f"p{i}", (12, 12)) for i in range(4)]
     mesh, gradient = MeshShape(1, 4), random_gradient(parameters)
-    one, two = (train(Coroutines(), mesh, MuonBP(lr=0.1), parameters, gradient, steps=steps).flops for steps in (1, 2))
+    one, two = (
+        train(Coroutines(), mesh, MuonBP(lr=0.1), parameters, gradient, steps, timed=True).flops for steps in (1, 2)
+    )
     assert one == 5 * 6 * 12**3
     assert two - one == 4 * 5 * (4 * 9 * 12 + 2 * 27)
 

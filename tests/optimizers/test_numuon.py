@@ -161,7 +161,14 @@ def test_owners_share_the_work() -> None:
     gradient = random_gradient(parameters)
     for krylov in (None, KrylovSettings()):
         owner, gather = (
-            train(Coroutines(), MeshShape(1, 4), NuMuon(lr=0.1, form=form, krylov=krylov), parameters, gradient).flops
+            train(
+                Coroutines(),
+                MeshShape(1, 4),
+                NuMuon(lr=0.1, form=form, krylov=krylov),
+                parameters,
+                gradient,
+                timed=True,
+            ).flops
             for form in ("owner", "gather")
         )
         assert gather == 4 * owner > 0

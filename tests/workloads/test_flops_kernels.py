@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from simdist.counting.operation import Operation
 from simdist.workloads.flops import FlopCounter
 from simdist.workloads.flops.attention import RECOMPUTE_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS
-from simdist.counting.operation import Operation
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from tests.workloads.counting import Counted, counted, on, x
 

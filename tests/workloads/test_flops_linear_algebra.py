@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.workloads.flops.counter import FORMULAS
 from simdist.counting.operation import Operation
+from simdist.workloads.flops.counter import FORMULAS
 from tests.workloads.counting import DEVICES, counted, on, x
 
 M, N = 64, 48

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from analysis.fidelity.published.matrix import SIDE
-from analysis.fidelity.published.pricing import codec_seconds, compression_seconds, matrix_seconds
+from analysis.fidelity.published.pricing import codec_seconds, compression_seconds, matrix_seconds, top_k_seconds
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.errors import SimdistError
@@ -52,6 +52,8 @@ def estimate_kernel(row: Mapping[str, Any]) -> KernelTime:
     compute, dtype = ComputeSettings(**row["compute"]), getattr(torch, row.get("dtype", "float32"))
     if "codec" in row:
         size, estimated = f"{row['numbers']:,}", codec_seconds(row["codec"], row["numbers"], dtype, compute)[0]
+    elif "numbers" in row:
+        size, estimated = f"{row['numbers']:,}", top_k_seconds(row["numbers"], dtype, compute)
     else:
         size, estimated = (
             " x ".join(map(str, row["sizes"])),

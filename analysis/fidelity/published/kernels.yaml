@@ -1,6 +1,6 @@
 # Published times of the kernels behind encoding, decoding and orthogonalization. Rows with `fitted: true` set a rate or
 # launch count; the others are held out. A `codec` row encodes `numbers` elements of `dtype`. A `matrix` row names a
-# function of simdist.linalg.costs and its arguments.
+# function of simdist.linalg.costs and its arguments. Any other row selects the largest of `numbers` elements.
 
 - what: float8, blocks of 128 (Triton)
   source: &ao "pytorch/ao, benchmarks/prototype/blockwise_fp8_training/README.md at 55c56d0, act_quant_lhs"
@@ -20,7 +20,6 @@
 - what: largest of float32 (torch.topk)
   source: "pytorch/pytorch#164459, H20"
   fitted: true
-  codec: topk(k=1)
   numbers: 1000000000
   dtype: float32
   compute: {device: custom, peak_flops: 148e12, peaks: {float32: 44e12}, mfu: 0.5, peak_memory: 4e12, launch: 4us}
@@ -28,7 +27,6 @@
 - what: largest of float16 (torch.topk)
   source: "pytorch/pytorch#167462, L20"
   fitted: true
-  codec: topk(k=1)
   numbers: 1000000000
   dtype: float16
   compute: {device: custom, peak_flops: 119.5e12, peaks: {float32: 59.8e12}, mfu: 0.5, peak_memory: 864e9, launch: 4us}

@@ -11,6 +11,7 @@ import torch
 from simdist.codecs import Messages, VariableLengthCodec, codec_named, decoding, encoding, payload_bytes
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import to_matmul_dtype
+from simdist.counting.counter import WorkCounter
 from simdist.engines.codec_costs import coding_op
 from simdist.linalg import costs
 from simdist.planner.core import plan
@@ -42,6 +43,18 @@ def codec_seconds(codec: str, numbers: int, dtype: torch.dtype, compute: Compute
         op = coding_op(cost, way, "", chosen.label)
         found.append(0.0 if op is None else model(compute).roofline(op))
     return found[0], found[1]
+
+
+def top_k_seconds(numbers: int, dtype: torch.dtype, compute: ComputeSettings) -> float:
+    """Return the estimated seconds of ``x.abs().topk(1)`` in ``dtype``. The codec would upcast a 16-bit message."""
+    x = torch.empty(numbers, dtype=dtype, device="meta")
+    counter = WorkCounter([x])
+    with counter.watch():
+        x.abs().topk(1)
+    work = counter.elementwise_work
+    return model(compute).roofline(
+        ComputeOp(work.flops, work.memory_bytes, "encode", work=work.kind, kernels=work.kernels)
+    )
 
 
 def matrix_seconds(name: str, sizes: list[int], dtype: torch.dtype, compute: ComputeSettings) -> float:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
+from simdist.program.run_length import follows_progress
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import Launcher, Point
 from simdist.scenario import Scenario
@@ -37,6 +38,8 @@ def find_branching_obstacle(scenario: Scenario) -> str:
     # tests/studies/test_budgets.py checks every built-in schedule.
     if not declares(scenario.schedule, "ignores_total_steps"):
         return "a custom schedule may depend on the total number of steps, unless it sets ignores_total_steps"
+    if follows_progress(scenario.optimizer.unwrap()):
+        return "the optimizer follows the run's progress"
     if rates.shape in ("linear", "cosine") and rates.decay_fraction in (None, 1):
         return "the learning rate decays over the whole run; set lr_schedule.decay_fraction=0.2 to share steps"
     return ""
