@@ -118,7 +118,16 @@ PAIRS = {
 
 def time_method(changes, mesh, device, width):
     """Return the seconds of a step's compute outside the passes."""
-    workload = {"name": "teacher", "rows": 2 * width, "columns": width, "matrices": 6}
+    workload = {
+        "name": "decoder",
+        "width": width,
+        "depth": 2,
+        "heads": 4,
+        "kv_heads": 4,
+        "hidden": 2 * width,
+        "vocabulary": 256,
+        "context": 16,
+    }
     settings = {"optimizer": AdamW(lr=0.01), "mesh": {"replicas": mesh[0], "shards": mesh[1]}, **changes}
     estimate = plan(Scenario(steps=1, workload=workload, compute={"device": device}, **settings))
     return estimate.busy["optimizer"] + estimate.compressing
