@@ -19,7 +19,6 @@ from simdist.workloads import ByteGPT
 class ShrinkingOrthDion(FollowsProgress, OrthDion):
     """Orth-Dion whose rank falls linearly from `rank` to `final_rank`."""
 
-    name: str = "shrinking_orth_dion"
     final_rank: PositiveInt = 4
 
     async def adapt(self, stack: Stack, worker: Worker, seen: Any, state: Any) -> Any:

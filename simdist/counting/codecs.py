@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.counting.counter import WorkCounter, hide_work
+from simdist.counting.counter import Work, hide_work
 from simdist.counting.meta_operators import META, list_tensors
-from simdist.counting.work import Work
+from simdist.counting.work import Work, sum_work
 from simdist.program.random import stream
 
 #: A codec that reads values is counted on at most so many. They take several thread blocks, as a long message does.
@@ -57,9 +57,8 @@ def _count_round_trip(codec: Any, length: int, dtype: torch.dtype, has_values: b
             results = list_tensors(function())
         written = counter.flow.written_bytes
         counter.flow.store(results)
-        parts = [counter.elementwise_work, *counter.matrix_work]
-        flops, memory_bytes, kernels = (sum(part[index] for part in parts) for index in range(3))
-        return results, Work(flops, memory_bytes - counter.flow.written_bytes + written, kernels)
+        work = sum_work([counter.elementwise_work, *counter.matrix_work])
+        return results, work._replace(memory_bytes=work.memory_bytes - counter.flow.written_bytes + written)
 
     if has_values:
         x = torch.randn(1, length, generator=stream(0, "counting")).to(dtype)

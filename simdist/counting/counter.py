@@ -12,12 +12,11 @@ from torch import Tensor
 from torch.overrides import _pop_mode_temporarily
 from torch.utils._python_dispatch import _disable_current_modes
 
-from simdist.compute_types import to_matmul_dtype
 from simdist.counting.fusion import FusedKernels, count_distinct
 from simdist.counting.meta_operators import META, call_on_meta, list_tensors, list_written_arguments
 from simdist.counting.operation import Operation, get_formula_name, make_operation
 from simdist.counting.operator_work import ADDING_PRODUCTS, count_elementwise_flops, count_matrix_work, count_selection
-from simdist.counting.work import Work
+from simdist.counting.work import Work, sum_work
 from simdist.program.meta_shape_cache import EagerDispatchMode
 
 #: Bytes moved by a random access to one element, since GPU memory is accessed in sectors.
@@ -64,7 +63,7 @@ class WorkCounter(EagerDispatchMode):
     def elementwise_work(self) -> Work:
         """The work of all other operators. Call ``flow.store`` on the method's results first."""
         parts = [Work(self._flops, self.flow.read_bytes + self.flow.written_bytes, self.flow.kernels), *self._unfused]
-        return Work(*(sum(amounts) for amounts in zip(*(part[:3] for part in parts), strict=True)))
+        return sum_work(parts)
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -101,7 +100,7 @@ class WorkCounter(EagerDispatchMode):
             flow.add_elementwise(operands, results)
         elif not operands:
             return
-        elif work := count_matrix_work(func, op, self.timed_dtype and self.timed_dtype.itemsize):
+        elif work := count_matrix_work(func, op, self.timed_dtype):
             self._add_matrix_work(work, given, results, name in ADDING_PRODUCTS)
         elif work := count_selection(func, op):
             self._unfused.append(work)
@@ -115,8 +114,6 @@ class WorkCounter(EagerDispatchMode):
             self._add_elementwise(func, op, given, operands, results)
 
     def _add_matrix_work(self, work: Work, given: Sequence[Tensor], results: Sequence[Tensor], adds: bool) -> None:
-        if self.timed_dtype is not None:
-            work = work._replace(format=to_matmul_dtype(self.timed_dtype))
         if self.is_symmetric and len({x.untyped_storage()._cdata for x in given[adds:]}) == 1:
             work = work._replace(flops=work.flops / 2)
         self.matrix_work.append(work)
@@ -146,7 +143,7 @@ def hide_work() -> Iterator[None]:
     """Hide the enclosed work from a plan's or a launched script's modes, and from the global generator."""
     with ExitStack() as stack:
         for _ in range(torch._C._len_torch_function_stack()):
-            stack.enter_context(_pop_mode_temporarily())  # type: ignore[no-untyped-call]  # torch leaves it without types
+            stack.enter_context(_pop_mode_temporarily())
         stack.enter_context(_disable_current_modes())
         stack.enter_context(torch.random.fork_rng([]))
         yield

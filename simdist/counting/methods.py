@@ -93,7 +93,7 @@ def count_call(
 
 
 @lru_cache(maxsize=256)
-def _describe_method(handle: MethodType) -> tuple[Hashable, StepPattern | None]:
+def _describe_method(handle: MethodType) -> tuple[tuple[type, str], StepPattern | None]:
     """Return a key for the settings of ``handle.__self__``, and its pattern if that can be relied on."""
     method: Any = handle.__self__
     settings = [(key, type(value), value) for key, value in method if key != "lr"]
@@ -194,5 +194,5 @@ async def charge_work[T](
 
 def _to_work(request: Any) -> Work:
     is_batched = request.label.scope is None or request.label.scope.is_batched
-    format = "" if request.work == "elementwise" else request.format
+    format: Any = "" if request.work == "elementwise" else request.format
     return Work(request.flops, request.memory_bytes, request.kernels, request.work, format, 0, is_batched)

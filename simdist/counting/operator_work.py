@@ -47,11 +47,11 @@ _SELECTIONS = frozenset({"topk", "kthvalue", "median", "nanmedian", "sort"})
 _FLOPS_PER_ELEMENT = {"addcmul": 3, "addcdiv": 3, "lerp": 3, "clone": 0, "_to_copy": 0, "copy": 0, "zero": 0}
 
 
-def count_matrix_work(func: Any, op: Operation, itemsize: int | None = None) -> Work | None:
+def count_matrix_work(func: Any, op: Operation, dtype: torch.dtype | None = None) -> Work | None:
     """Return the work of a matmul, factorization or transform, or None for any other operator.
 
     Args:
-        itemsize: bytes per element, if not those of the operands.
+        dtype: replaces that of the operands.
     """
     name = get_formula_name(func)
     if (formula := _PRODUCTS.get(name) or LINALG_FORMULAS.get(name)) is None:
@@ -59,14 +59,15 @@ def count_matrix_work(func: Any, op: Operation, itemsize: int | None = None) -> 
     operands = [x for key, x in op.arguments.items() if isinstance(x, Tensor) and key != "out"]
     operands = operands[name in ADDING_PRODUCTS :]
     first, out = operands[0], first_output(op.out)
-    itemsize = itemsize or first.element_size()
+    dtype = dtype or first.dtype
+    itemsize = dtype.itemsize
     # A matrix that is multiplied by itself is read once.
     moved = itemsize * (sum({x.untyped_storage()._cdata: x.numel() for x in operands}.values()) + out.numel())
     if name in _TRANSFORMS:
         return Work(formula(op), moved, 1)
     matrices = (out if name in _PRODUCTS or name == "linalg_solve_triangular" else first).shape[:-2].numel()
     is_batched = max(first.ndim, out.ndim) > 2
-    work = Work(formula(op), moved, 1, "products", to_matmul_dtype(first.dtype), matrices * is_batched, is_batched)
+    work = Work(formula(op), moved, 1, "products", to_matmul_dtype(dtype), matrices * is_batched, is_batched)
     if name in _PRODUCTS:
         return work
     m, n = first.shape[-2:]

@@ -138,7 +138,7 @@ class StandIns:
             self.is_plan |= value.is_meta
             return self._strip(value), value.dtype, is_counter
         self.has_integers |= is_counter
-        return value if isinstance(value, bool | str) else type(value)
+        return value if isinstance(value, bool | str) else type(value).__name__
 
 
 def find_phase(count: int, pattern: StepPattern | None) -> int:

@@ -30,6 +30,12 @@ class Work(NamedTuple):
         return self._replace(flops=factor * self.flops, memory_bytes=factor * self.memory_bytes)
 
 
+def sum_work(parts: Sequence[Work]) -> Work:
+    """Return the total amounts of ``parts`` of any kinds, as elementwise work."""
+    flops = sum((part.flops for part in parts), 0.0)
+    return Work(flops, sum((part.memory_bytes for part in parts), 0.0), sum(part.kernels for part in parts))
+
+
 def merge_work(parts: Iterable[Work]) -> list[Work]:
     """Sum the parts that differ only in their amounts."""
     totals: dict[tuple[object, ...], Work] = {}
@@ -51,8 +57,8 @@ def find_excess(declared: Sequence[Work], counted: Sequence[Work]) -> list[Work]
     >>> find_excess([Work(8.0, 2.0), Work(4.0, 2.0)], [Work(9.0, 5.0)])[0][:2]
     (2.0, 0.0)
     """
-    totals = ([sum(part[index] for part in parts) for parts in (declared, counted)] for index in range(3))  # type: ignore[misc]
-    flops, memory, kernels = (max(0.0, 1 - found / given) if given else 0.0 for given, found in totals)
+    amounts = zip(sum_work(declared)[:3], sum_work(counted)[:3], strict=True)
+    flops, memory, kernels = (max(0.0, 1 - found / given) if given else 0.0 for given, found in amounts)
     excess = (
         part._replace(
             flops=flops * part.flops, memory_bytes=memory * part.memory_bytes, kernels=round(kernels * part.kernels)
