@@ -2,18 +2,18 @@
 
     python scenarios/custom_orth_dion.py --set optimizer.rank=4
 
-Its parameters equal those of the built-in `orth_dion` up to rounding, and on this mesh so do its bytes. That class
-also divides the QRs of P among the shards, drops dependent columns of W, and records its compute in more detail.
+Its parameters equal those of the built-in `orth_dion` up to rounding, and so do its bytes and its simulated time. That
+class also drops dependent columns, and has more options.
 """
 
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 import simdist
 from simdist.network import Star
-from simdist.optimizers import AdamW, Rule, Stack
+from simdist.optimizers import AdamW, Rule, Stack, orthonormalize_product
 from simdist.program import MeshShape, Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
@@ -26,6 +26,21 @@ class State(NamedTuple):
     basis: Tensor  # V, [c, rows, r]: the warm start of the power iteration
 
 
+def invert_factor(gram: Tensor) -> Tensor:
+    """Return R^-1, [c, r, r], for the Gram matrix ``A^T A = R^T R``. ``A R^-1`` has orthonormal columns."""
+    # The shift keeps the Gram matrices of dependent columns positive definite.
+    r, info = gram.shape[-1], torch.finfo(gram.dtype)
+    shift = r * info.eps * gram.diagonal(dim1=-2, dim2=-1) + info.tiny
+    upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
+    return torch.linalg.solve_triangular(upper, torch.eye(r).to(gram), upper=True)
+
+
+def cholesky_qr(a: Tensor) -> Tensor:
+    for _ in range(2):  # the second pass repairs rounding errors
+        a = a @ invert_factor(a.mT @ a)
+    return a
+
+
 class SimpleOrthDion(Rule):
     """One power iteration gives ``M = G + R ~ W U^T`` at rank r. The update is ``V U^T``, with ``V = orth(W)``.
 
@@ -36,7 +51,6 @@ class SimpleOrthDion(Rule):
     rank: PositiveInt = 8  # reduced to the shorter side of a smaller matrix
     beta: Fraction = 1.0  # the share of the residual that is kept
 
-    operations: ClassVar[float] = 5.0  # elementwise FLOPs per parameter
     by_matrix = True
     supports_stacking = True
 
@@ -60,35 +74,22 @@ class SimpleOrthDion(Rule):
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> tuple[Tensor, State]:
-        shards = worker.mesh.shards
         averages_factors = self.syncs_replicas(stack.shape, stack.mesh)  # otherwise `grad` is the replicas' mean
-        n = stack.shape[1]
-        r = state.basis.shape[-1]
         m = grad + state.residual  # M, [c, rows, n]
-        await worker.compute(4 * 2 * r * stack.local_numel, "four matmuls", work="products", kernels=4)
 
-        # P = M^T V is a sum over all shards' rows. Each shard receives a slice of it, and averages only that.
-        p = torch.nn.functional.pad(m.mT @ state.basis, (0, 0, 0, -n % shards.size))
-        p = await shards.reduce_scatter(p, dim=-2, part="P")  # [c, n, r] -> [c, n / F, r]
-        if averages_factors:
-            p = await worker.mesh.replicas.mean(p, part="P")  # all-reduce of [c, n / F, r]
-        p = await shards.all_gather(p, dim=-2, part="P")  # [c, n / F, r] -> [c, n, r]
-        await worker.compute(4 * stack.count * n * r**2, "QR", work="factorisation")
-        u = torch.linalg.qr(p[..., :n, :]).Q  # U = orth(P), [c, n, r]
+        # P = M^T V is a sum over all shards' rows. A reduce-scatter gives each matrix's P to one shard, which averages
+        # it over the replicas and orthonormalizes it. An all-gather returns U = orth(P), [c, n, r].
+        u = await orthonormalize_product(stack, m, state.basis, worker, cholesky_qr, average=averages_factors)
 
         w = m @ u  # W, [c, rows, r]
         if averages_factors:
             w = await worker.mesh.replicas.mean(w, part="W")  # all-reduce of [c, rows, r]
 
-        # V = orth(W) by Cholesky QR, which leaves the rows on their shards. The second pass repairs rounding errors.
+        # V = orth(W) by Cholesky QR too, but with the rows left on their shards.
         v = w
         for _ in range(2):
-            gram = await shards.sum(v.mT @ v, part="gram", wire="statistics")  # all-reduce of [c, r, r]
-            # The shift keeps the Gram matrices of dependent columns positive definite.
-            shift = r * torch.finfo(v.dtype).eps * gram.diagonal(dim1=-2, dim2=-1) + torch.finfo(v.dtype).tiny
-            upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
-            v = torch.linalg.solve_triangular(upper, v, upper=True, left=False)  # [c, rows, r]
-            await worker.compute(3 * stack.count * stack.rows * r**2, "Cholesky QR", work="solves", kernels=3)
+            gram = await worker.mesh.shards.sum(v.mT @ v, part="gram", wire="statistics")  # all-reduce of [c, r, r]
+            v = v @ invert_factor(gram)  # [c, rows, r]
 
         return self.decayed(stack, x, lr) - lr * v @ u.mT, State(self.beta * (m - w @ u.mT), v)
 

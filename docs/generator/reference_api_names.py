@@ -49,6 +49,7 @@ _NAMES = {
         "Closure",
         "Decay",
         "StepInputs",
+        "orthonormalize_product",
         "start_average",
     ],
     "simdist.parallelism": ["Values"],

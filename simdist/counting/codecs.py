@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.counting.counter import Work, hide_work
+from simdist.counting.counter import WorkCounter, hide_work
 from simdist.counting.meta_operators import META, list_tensors
 from simdist.counting.work import Work, sum_work
 from simdist.program.random import stream

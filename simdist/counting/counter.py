@@ -15,7 +15,13 @@ from torch.utils._python_dispatch import _disable_current_modes
 from simdist.counting.fusion import FusedKernels, count_distinct
 from simdist.counting.meta_operators import META, call_on_meta, list_tensors, list_written_arguments
 from simdist.counting.operation import Operation, get_formula_name, make_operation
-from simdist.counting.operator_work import ADDING_PRODUCTS, count_elementwise_flops, count_matrix_work, count_selection
+from simdist.counting.operator_work import (
+    ADDING_PRODUCTS,
+    Padding,
+    count_elementwise_flops,
+    count_matrix_work,
+    count_selection,
+)
 from simdist.counting.work import Work, sum_work
 from simdist.program.meta_shape_cache import EagerDispatchMode
 
@@ -40,6 +46,7 @@ class WorkCounter(EagerDispatchMode):
 
     Args:
         is_plan: whether seeded random tensors are created on the meta device, as in a dry run.
+        padding: the all-zero matrices that matmuls and factorizations are not charged for.
 
     Attributes:
         matrix_work: the matmuls and factorizations, in order.
@@ -47,7 +54,7 @@ class WorkCounter(EagerDispatchMode):
         has_drawn: whether random numbers have been drawn.
     """
 
-    def __init__(self, inputs: Iterable[Tensor], is_plan: bool = False) -> None:
+    def __init__(self, inputs: Iterable[Tensor], is_plan: bool = False, padding: Padding | None = None) -> None:
         super().__init__()
         self.flow = FusedKernels()
         self.flow.add_inputs(inputs)
@@ -56,6 +63,7 @@ class WorkCounter(EagerDispatchMode):
         self.timed_dtype: torch.dtype | None = None
         self.is_symmetric = False
         self._is_plan = is_plan
+        self._padding = padding
         self._flops = 0.0
         self._unfused: list[Work] = []
 
@@ -100,7 +108,7 @@ class WorkCounter(EagerDispatchMode):
             flow.add_elementwise(operands, results)
         elif not operands:
             return
-        elif work := count_matrix_work(func, op, self.timed_dtype):
+        elif work := count_matrix_work(func, op, self.timed_dtype, self._padding):
             self._add_matrix_work(work, given, results, name in ADDING_PRODUCTS)
         elif work := count_selection(func, op):
             self._unfused.append(work)

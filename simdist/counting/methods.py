@@ -15,8 +15,6 @@ from functools import lru_cache
 from types import MethodType
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from simdist.counting.counter import WorkCounter, hide_work
 from simdist.counting.stand_ins import StandIns, answer_alone
 from simdist.counting.work import Work, find_excess, merge_work
@@ -112,9 +110,9 @@ def _count_anyhow(
     with hide_work(), warnings.catch_warnings(action="ignore"):
         for has_values in (False,) if stand_ins.is_plan else (False, True):
             try:
-                count, has_drawn = _count(*stand_ins.make(phases, has_values), call, stand_ins.is_plan)
+                count, has_drawn = _count(stand_ins, phases, has_values, call)
                 if has_drawn and may_cache:  # the method may have cached what it made of the random numbers
-                    count, _ = _count(*stand_ins.make(phases, has_values), call, stand_ins.is_plan)
+                    count, _ = _count(stand_ins, phases, has_values, call)
                 return count._replace(reads_counters=count.reads_counters or stand_ins.has_integers)
             except (Exception, SystemExit) as error:  # User code can raise anything. The real call reports its own.
                 failure = f"{type(error).__name__}: {error}".partition("\n")[0]
@@ -122,10 +120,14 @@ def _count_anyhow(
 
 
 def _count(
-    values: Any, inputs: Sequence[Tensor], call: Callable[[Any], Coroutine[Any, Any, Any]], is_plan: bool
+    stand_ins: StandIns,
+    phases: tuple[int | None, ...],
+    has_values: bool,
+    call: Callable[[Any], Coroutine[Any, Any, Any]],
 ) -> tuple[Count, bool]:
-    """Return the work of ``call(values)``, and whether it has drawn random numbers."""
-    counter = WorkCounter(inputs, is_plan)
+    """Return the work of ``call`` on the stand-ins, and whether it has drawn random numbers."""
+    values, inputs = stand_ins.make(phases, has_values)
+    counter = WorkCounter(inputs, stand_ins.is_plan, stand_ins.padding)
     flow = counter.flow
     matrix_work = []
     declared: list[Work] = []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -47,11 +47,21 @@ _SELECTIONS = frozenset({"topk", "kthvalue", "median", "nanmedian", "sort"})
 _FLOPS_PER_ELEMENT = {"addcmul": 3, "addcdiv": 3, "lerp": 3, "clone": 0, "_to_copy": 0, "copy": 0, "zero": 0}
 
 
-def count_matrix_work(func: Any, op: Operation, dtype: torch.dtype | None = None) -> Work | None:
+class Padding(NamedTuple):
+    """A stack of so many ``entries``, of which a real job computes only the first ``real`` ones."""
+
+    entries: int
+    real: int
+
+
+def count_matrix_work(
+    func: Any, op: Operation, dtype: torch.dtype | None = None, padding: Padding | None = None
+) -> Work | None:
     """Return the work of a matmul, factorization or transform, or None for any other operator.
 
     Args:
         dtype: replaces that of the operands.
+        padding: which matrices of a whole stack are left out.
     """
     name = get_formula_name(func)
     if (formula := _PRODUCTS.get(name) or LINALG_FORMULAS.get(name)) is None:
@@ -68,6 +78,9 @@ def count_matrix_work(func: Any, op: Operation, dtype: torch.dtype | None = None
     matrices = (out if name in _PRODUCTS or name == "linalg_solve_triangular" else first).shape[:-2].numel()
     is_batched = max(first.ndim, out.ndim) > 2
     work = Work(formula(op), moved, 1, "products", to_matmul_dtype(dtype), matrices * is_batched, is_batched)
+    if padding and is_batched and matrices % padding.entries == 0:
+        matrices = matrices // padding.entries * padding.real
+        work = work.scale(padding.real / padding.entries)._replace(matrices=matrices)
     if name in _PRODUCTS:
         return work
     m, n = first.shape[-2:]

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from simdist.counting.meta_operators import META
+from simdist.counting.operator_work import Padding
 from simdist.errors import ProgramError
 from simdist.program import Axis, Mesh, Worker
 from simdist.program.mesh_shape import parse_axis
@@ -66,14 +67,21 @@ class StandIns:
 
     Attributes:
         key: equal for values with the same structure and shapes.
+        padding: the all-zero matrices of an optimizer's stack that are not charged.
         is_plan: whether the values are those of a dry run.
         has_integers: whether a counter is a Python number, whose use cannot be observed.
     """
 
     def __init__(
-        self, values: Any, worker: Worker, counter_shapes: Sequence[tuple[int, ...]] = (), step: int | None = None
+        self,
+        values: Any,
+        worker: Worker,
+        counter_shapes: Sequence[tuple[int, ...]] = (),
+        step: int | None = None,
+        padding: Padding | None = None,
     ) -> None:
         self._values = values if step is None else (step, values)
+        self.padding = padding
         self._counter_shapes = counter_shapes
         self._ranks = None
         if worker.index is None:

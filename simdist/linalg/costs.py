@@ -9,10 +9,9 @@ column, and SVD 12 per column, for each matrix (pytorch/pytorch#143281). Matmuls
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from simdist.compute_types import MatmulDtype, OpClass
+from simdist.compute_types import OpClass
 from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
 
 #: Kernel launches of a QR per matrix.
@@ -30,7 +29,6 @@ class Cost:
         numbers: elements read from or written to memory.
         work: kind of arithmetic, such as matmul, factorization or elementwise.
         kernels: kernel launches.
-        format: dtype of the arithmetic; "" means the dtype of the algorithm's input.
         is_batched: whether the kernels are launched once for a batch of matrices, instead of once for each.
     """
 
@@ -38,44 +36,12 @@ class Cost:
     numbers: float = 0.0
     work: OpClass = "products"
     kernels: int = 1
-    format: MatmulDtype = ""
     is_batched: bool = True
-
-
-def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
-    """Sum compute costs into one total per kind of arithmetic (such as matmul or elementwise) and dtype."""
-    totals: dict[tuple[OpClass, MatmulDtype], Cost] = {}
-    for cost in costs:
-        previous = totals.get((cost.work, cost.format))
-        if previous is not None:
-            cost = replace(
-                max(previous, cost, key=lambda one: one.kernels),
-                flops=previous.flops + cost.flops,
-                numbers=previous.numbers + cost.numbers,
-                kernels=previous.kernels + cost.kernels,
-            )
-        totals[cost.work, cost.format] = cost
-    return list(totals.values())
 
 
 def matmul_cost(m: int, n: int, k: int, matrices: float = 1) -> Cost:
     """Return the FLOPs and memory traffic of a batch of ``matrices`` products ``[m, k] @ [k, n]``."""
     return Cost(matrices * 2.0 * m * n * k, matrices * (m * k + k * n + m * n))
-
-
-def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
-    """Return the compute cost of ``steps`` quintic Newton-Schulz iterations on ``matrices`` matrices of m x n.
-
-    For a matrix Y with sides s <= l, each iteration takes ``2 s^2 l`` FLOPs for ``A = Y Y^T``, ``2 s^3`` for ``A A``
-    and ``2 s^2 l`` for the final matmul with Y. With ``symmetric``, the first two compute only half of their output.
-    """
-    short = min(m, n)
-    long = max(m, n)
-    symmetric_flops = (2.0 * short**2 * long + 2.0 * short**3) / (2 if symmetric else 1)
-    numbers = 3 * short * long + 4 * short**2
-    return Cost(
-        matrices * steps * (symmetric_flops + 2.0 * short**2 * long), matrices * steps * numbers, kernels=3 * steps
-    )
 
 
 def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
@@ -121,25 +87,4 @@ def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
     flops = count_svd(m, n)
     return Cost(
         matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short, is_batched=False
-    )
-
-
-def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:
-    """Return the cost of each part of a rank-k SVD of ``matrices`` m x n matrices by randomized block Krylov.
-
-    The method runs ``iterations`` power iterations on a block of ``width`` columns, then QRs and a small SVD.
-    """
-    short = min(m, n)
-    long = max(m, n)
-    span = min((iterations + 1) * width, short)
-    times = 2 * iterations + 1
-    blocks = householder_qr_cost(short, width, matrices * (iterations + 1))
-    return (
-        Cost(matrices * times * 2.0 * m * n * width, matrices * times * m * n, kernels=times),
-        blocks,
-        householder_qr_cost(short, span, matrices),
-        matmul_cost(span, long, short, matrices),
-        svd_cost(span, long, matrices),
-        matmul_cost(span, long, k, matrices),
-        matmul_cost(short, long, span, matrices),
     )

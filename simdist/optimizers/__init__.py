@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from simdist.optimizers.frugal import Frugal as Frugal
     from simdist.optimizers.grouped_adamw import GroupedAdamW as GroupedAdamW
     from simdist.optimizers.lion import Lion as Lion
+    from simdist.optimizers.low_rank.left_factor import orthonormalize_product as orthonormalize_product
     from simdist.optimizers.muon import Muon as Muon
     from simdist.optimizers.muon_bp import MuonBP as MuonBP
     from simdist.optimizers.nadam import NAdam as NAdam
@@ -79,4 +80,4 @@ _METHODS = {
 }
 
 optimizers.declare_lazily(_METHODS)
-export_lazily(__name__, _METHODS.values())
+export_lazily(__name__, [*_METHODS.values(), "simdist.optimizers.low_rank.left_factor:orthonormalize_product"])

@@ -43,8 +43,6 @@ class AdamWBase(Rule):
     eps: PositiveFloat = 1e-8
 
     elementwise: ClassVar[bool] = True
-    # FLOPs: 3 per moment, square, 2 bias corrections, sqrt, add, divide, 2 for the parameter update.
-    operations: ClassVar[float] = 14.0
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> AdamWState:
         mean, square = (start_average(x, beta) for beta in self.betas)
@@ -127,9 +125,6 @@ class AdamWBase(Rule):
             square.mul_(beta2).add_(torch.mul(g, g, out=change).mul_(1 - beta2))
             torch.div(mean, first, out=change).mul_(lr).div_((square / second).sqrt_().add_(self.eps))
             torch.sub(self.decayed(stack, param, lr), change, out=param)
-
-    def state_bytes(self, state: Any, worker: Worker) -> float:
-        return super().state_bytes((state.mean, state.square), worker)
 
 
 @optimizers.register("adamw")

@@ -12,14 +12,16 @@ from torch import Tensor
 
 from simdist.compute_types import to_matmul_dtype
 from simdist.counting.methods import Count, charge_work, count_call
+from simdist.counting.operator_work import Padding
 from simdist.counting.stand_ins import StandIns, describe_worker, make_first_worker
-from simdist.counting.work import Work, merge_work
+from simdist.counting.work import Work
 from simdist.errors import InputError
 from simdist.linalg.blockwise import has_blocks
 from simdist.linalg.costs import Cost
 from simdist.linalg.zero_padding import round_up
 from simdist.optimizers.base import Closure, Rule, Stack, StepInputs
 from simdist.optimizers.param_groups import Assignment, stays_in_replica
+from simdist.optimizers.real_matrices import count_charged_matrices
 from simdist.optimizers.step_counters import select_update
 from simdist.program import Worker
 from simdist.program.program import Donation
@@ -31,22 +33,16 @@ _COUNTED_LR = 1e-3
 _NAMES = {"products": "matmuls", "factorisation": "factorizations", "solves": "solves"}
 
 
-async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: Cost, compressed: int = 0) -> None:
-    """Add the FLOPs and memory traffic in ``costs`` to ``worker``'s simulated time, under the label ``what``.
-
-    ``dtype`` is the dtype in which the work runs. ``compressed`` counts the elements that the work compresses. A
-    nonzero count marks the work as compression, which takes no time under the setting ``compute.codec: free``.
-    """
+async def record_compute(worker: Worker, dtype: torch.dtype, *costs: Cost) -> None:
+    """Declare ``costs`` in ``dtype``, for a branch on values that the count on meta tensors does not take."""
     for cost in costs:
         scope = worker.scope if cost.is_batched or worker.scope is None else replace(worker.scope, is_batched=False)
         await worker.with_scope(scope).compute(
             cost.flops,
-            what,
             memory_bytes=cost.numbers * dtype.itemsize,
             work=cost.work,
-            format=cost.format or to_matmul_dtype(dtype),
+            format=to_matmul_dtype(dtype),
             kernels=cost.kernels,
-            numbers=compressed,
         )
 
 
@@ -151,25 +147,20 @@ async def apply_timed_update(
 def _count_update(a: Assignment, values: tuple[Tensor, Tensor, Any], worker: Worker) -> Count:
     stack = a.stack
     real = 1 - stack.padding
-    charged = 1.0 if worker.mesh.workers.label.options.sends_padding else len(stack.names) / stack.count
+    # A real job leaves out the all-zero matrices that pad a stack, unless it sends them.
+    padding = Padding(stack.count, count_charged_matrices(stack, worker))
 
     def finish(count: Count) -> Count:
-        # A real job leaves out the all-zero matrices that pad a stack, unless it sends them.
-        matrix_work = tuple(
-            merge_work(
-                part.scale(charged)._replace(matrices=0) if part.matrices % stack.count == 0 < part.matrices else part
-                for part in parts
-            )
-            for parts in count.matrix_work
-        )
-        count = count._replace(matrix_work=matrix_work, elementwise=count.elementwise.scale(real))
+        count = count._replace(elementwise=count.elementwise.scale(real))
         return count.add_declared([Work(a.rule.operations * real * stack.local_numel)])
 
     def update(own: Any) -> Coroutine[Any, Any, Any]:
         return apply_update(a, own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
 
     key = stack, a._slices, a.placement, describe_worker(worker)
-    return count_call(a.rule, key, StandIns(values, worker, [_get_counter_shape(stack)]), update, finish)
+    return count_call(
+        a.rule, key, StandIns(values, worker, [_get_counter_shape(stack)], padding=padding), update, finish
+    )
 
 
 def _get_counter_shape(stack: Stack) -> tuple[int, ...]:

@@ -7,20 +7,18 @@
 from __future__ import annotations
 
 from abc import ABC
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import model_validator
 from torch import Tensor
 
+from simdist.counting.counter import time_matmuls_as
 from simdist.errors import InputError
-from simdist.linalg import costs
-from simdist.linalg.costs import matmul_cost, svd_cost
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.truncated_svd import polar
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.moments import MomentOrder
@@ -67,8 +65,6 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
     scale: Scale = "spectral_clipped"
     form: Form = "auto"
 
-    # FLOPs: 5 for the momentum and Nesterov term, 2 for the parameter update.
-    operations: ClassVar[float] = 7.0
     _kernel_choice = NS_DTYPE
 
     @property
@@ -108,16 +104,12 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
         )
 
     async def orthogonalise(self, x: Tensor, worker: Worker) -> Tensor:
-        """Return the (approximate) polar factor of each matrix in the batch and record the compute cost."""
-        count, m, n = x.shape[-3:]
+        """Return the (approximate) polar factor of each matrix in the batch."""
         if self.kernel == "svd":
-            await record_compute(worker, "svd", x.dtype, svd_cost(m, n, count), matmul_cost(m, n, min(m, n), count))
             return skip_placeholder(polar, x)
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else x.dtype
-        cost = costs.newton_schulz_cost(m, n, self.ns_steps, count, self.symmetric_kernels)
-        timed = torch.bfloat16 if self._timed_kernel == "bfloat16" else x.dtype
-        await record_compute(worker, "newton_schulz", timed, cost)
-        return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), x)
+        with time_matmuls_as(torch.bfloat16 if self._timed_kernel == "bfloat16" else None, self.symmetric_kernels):
+            return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), x)
 
 
 @optimizers.register("muon")

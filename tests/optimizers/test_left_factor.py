@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers import AdaDionV2, AdaDionV3, Dion, MeshShape, OrthDion
-from simdist.optimizers.low_rank.left_factor import left_factor_cost, make_left_factor
+from simdist.optimizers.low_rank.left_factor import make_left_factor
 from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, first_value, random_gradient, train
@@ -104,7 +104,7 @@ def test_a_step_books_what_its_left_factor_costs() -> None:
 
     def flops(steps: int, **more: Any) -> float:
         rule = Dion(lr=0.1, rank=4, **more)
-        return train(Cohort(), MeshShape(1, 1), rule, parameters, random_gradient(parameters), steps=steps).flops
+        return train(Cohort(), MeshShape(1, 1), rule, parameters, random_gradient(parameters), steps, timed=True).flops
 
     n, r, k = 30, 4, 128  # the longer side
     householder = 4 * n * r**2 - 4 / 3 * r**3
@@ -114,7 +114,6 @@ def test_a_step_books_what_its_left_factor_costs() -> None:
     assert flops(3) == pytest.approx(3 * (rest + 2 * (4 * n * r**2 + 4 * r**3 / 3)))
     assert flops(3, left_factor="rcqr") == pytest.approx(3 * (rest + sketched))
     assert flops(3, left_factor="cqr", cqr_warmup=1) == pytest.approx(3 * rest + sketched + 2 * cholesky)
-    assert left_factor_cost(4, 4, "rcqr", 0, 0) == left_factor_cost(4, 4, "householder", 0, 0)
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,8 @@ def test_forms_share_the_work_differently() -> None:
     parameters, mesh = [Parameter(f"p{i}", (8, 8)) for i in range(4)], MeshShape(1, 4)
     gradient = random_gradient(parameters)
     owner, gather = (
-        train(Coroutines(), mesh, Muon(lr=0.1, form=form), parameters, gradient) for form in ("owner", "gather")
+        train(Coroutines(), mesh, Muon(lr=0.1, form=form), parameters, gradient, timed=True)
+        for form in ("owner", "gather")
     )
     assert gather.flops == 4 * owner.flops > 0
 
@@ -136,7 +137,8 @@ def test_the_exact_kernel_takes_the_polar_factor(driver: Driver, mesh: MeshShape
 def test_replicated_is_gather_without_shards() -> None:
     mesh, gradient = MeshShape(4, 1), random_gradient(PARAMETERS)
     replicated, gather = (
-        train(Coroutines(), mesh, Muon(lr=0.1, form=form), PARAMETERS, gradient) for form in ("replicated", "gather")
+        train(Coroutines(), mesh, Muon(lr=0.1, form=form), PARAMETERS, gradient, timed=True)
+        for form in ("replicated", "gather")
     )
     for parameter in PARAMETERS:
         got, wanted = (o.results[3].parameters[parameter.name] for o in (replicated, gather))

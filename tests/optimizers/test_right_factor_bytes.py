@@ -94,7 +94,7 @@ def test_auto_books_what_it_does() -> None:
     parameters, g, flops = [Parameter("a", (40, 9))], with_condition(300.0), {}
     for passes in (1, 2, "auto"):
         rule = aligned(g, gram_passes=passes)
-        flops[passes] = train(Rounded(), MeshShape(1, 4), rule, parameters, lambda *_: g, steps=1).flops
+        flops[passes] = train(Rounded(), MeshShape(1, 4), rule, parameters, lambda *_: g, steps=1, timed=True).flops
     assert flops[1] < flops["auto"] == flops[2]
 
 

@@ -36,7 +36,7 @@ from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.optimizers.low_rank.rank_controller import RankController, RankState, active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
-from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
@@ -199,7 +199,6 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
 
         If replicas exchange factors, the squared norms are averaged over replicas first.
         """
-        await record_compute(worker, "error", seen.accumulated.dtype, norms_cost(stack, worker))
         parts = (seen.accumulated - seen.captured, seen.accumulated)
         squares = torch.stack([x.double().square().sum(dim=(-2, -1)) for x in parts], dim=-1)
         squares = await reduce_squares(self, stack, worker, to_statistic_dtype(squares, like=seen.accumulated), "error")
@@ -232,16 +231,10 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
                 new = new / torch.linalg.vector_norm(new, dim=0)
             whole[i, :m, before:after] = new.to(whole)
             costs.append(cost)
-        await record_compute(worker, "grow", like.dtype, *costs)
+        await record_compute(worker, like.dtype, *costs)
         whole = whole.reshape((1,) * (like.ndim - 3) + whole.shape)
         columns: Tensor = worker.mesh.shards.share(whole, dim=-2)
         return columns
-
-
-def norms_cost(stack: Stack, worker: Worker) -> Cost:
-    """Return the cost of measuring the approximation error: a subtraction and two Frobenius norms of local rows."""
-    numel = stack.local_numel // stack.count * count_charged_matrices(stack, worker)
-    return Cost(5.0 * numel, 2.0 * numel, "elementwise", kernels=2)
 
 
 async def reduce_squares(rule: LowRankOptimizer, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:

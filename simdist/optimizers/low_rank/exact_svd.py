@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.costs import Cost, svd_cost
 from simdist.linalg.tolerances import find_storage_noise
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 
@@ -84,9 +83,3 @@ def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, 
     right = torch.where(keep, u[..., :low_rank], fill).to(whole.dtype)
     left = torch.where(keep, vt.mT[..., :low_rank], fill).to(whole.dtype)
     return right, left, values.square()
-
-
-def exact_svd_cost(layout: StackLayout, owners: bool) -> Cost:
-    """Return one worker's SVD cost: for all matrices, or for its share if ``owners`` splits them among workers."""
-    num_owners = layout.worker.mesh.shards.size if layout.shards.size > 1 else layout.worker.mesh.replicas.size
-    return svd_cost(layout.m, layout.n, -(-layout.matrices // num_owners) if owners else layout.charged)

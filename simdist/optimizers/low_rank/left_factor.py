@@ -13,22 +13,21 @@ average P instead of the gradient, their links carry equal loads even if the own
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.counting.counter import time_matmuls_as
 from simdist.linalg.cholesky_qr import cholesky_qr
-from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, triangular_solve_cost
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.linalg.sketched_qr import cholesky_q, sketch_rows, sketched_qr
 from simdist.linalg.zero_padding import pad_batch, round_up, skip_placeholder
 from simdist.optimizers.base import Stack
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange
 from simdist.optimizers.real_matrices import StackAxis
 from simdist.program import Worker
@@ -64,100 +63,78 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
     return q if decide(ok.all(), planned=True) else torch.where(ok, q, orthonormalize(p))
 
 
-def left_factor_cost(
-    n: int, r: int, name: LeftFactorName, step: int, warmup: int, matrices: float = 1
-) -> tuple[Cost, ...]:
-    """Return the FLOPs and memory traffic of each operation in the QR of a ``[matrices, n, r]`` tensor.
+async def orthonormalize_product(
+    stack: Stack, m: Tensor, v: Tensor, worker: Worker, orth: Callable[[Tensor], Tensor], *, average: bool
+) -> Tensor:
+    """Return ``orth(M^T V)``, ``[matrices, n, r]``, for row-sharded M and V, with the messages of Dion.
 
-    ``name`` is the QR method. ``cqr`` (Cholesky QR) runs as ``rcqr`` (randomized Cholesky QR) while ``step < warmup``.
+    The product is reduce-scattered, so that each matrix is orthonormalized by one shard, or without shards by one
+    replica. The results are all-gathered.
+
+    Args:
+        m: this worker's rows of M, ``[matrices, rows, n]``.
+        v: its rows of V, ``[matrices, rows, r]``.
+        orth: maps a batch of matrices ``[..., n, r]`` to one of the same shape, and zeros to zeros.
+        average: whether M differs between replicas, so that they average the product first.
     """
-    if name == "auto":
-        return cholesky_qr_cost(n, r, matrices, passes=2)
-    if name == "householder" or n <= r:
-        return (householder_qr_cost(n, r, matrices),)
-    cholesky_pass = (*cholesky_qr_cost(n, r, matrices)[:2], triangular_solve_cost(n, r, matrices))
-    if name == "cqr" and step >= warmup:
-        return cholesky_pass
-    k = sketch_rows(r)
-    # RCQR: the sketch matmul, its R-only QR, a triangular solve, then one pass of Cholesky QR.
-    sketched = householder_qr_cost(k, r, matrices)
-    triangle = replace(sketched, flops=sketched.flops / 2)
-    return matmul_cost(k, r, n, matrices), triangle, triangular_solve_cost(n, r, matrices), *cholesky_pass
+    return await compute_left_factor(stack, PartialProduct(worker, m, v, m.dtype), orth, average)
 
 
 async def compute_left_factor(
     stack: Stack,
-    m: Tensor,
-    state: Any,
+    term: PartialProduct,
+    orth: Callable[[Tensor], Tensor],
     compressed: bool,
-    worker: Worker,
-    method: LeftFactorName,
-    warmup: int,
     exchange: FactorExchange | None = None,
 ) -> Tensor:
     """Return the orthonormal left factor of a Dion update, ``U = orth(M^T V)``, of shape ``[..., matrices, n, r]``.
 
-    ``m`` has this worker's rows of the momentum M. V is ``state.basis``, the previous step's right factor. ``method``
-    is the QR algorithm; Cholesky QR is randomized for the first ``warmup`` steps. ``compressed`` means that replicas
-    average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy encoding to this average. With
-    ``exchange``, every replica computes the QR itself, because an encoded U would not be orthonormal.
+    ``compressed`` means that replicas average the small ``M^T V`` instead of the gradient. ``exchange`` adds a lossy
+    encoding to this average. Every replica then computes the QR itself, because an encoded U would not be orthonormal.
     """
-    step = int(state.step) if method in ("rcqr", "cqr") else 0  # Only the randomized methods depend on it.
-
-    async def orthonormalize_owned(p: Tensor) -> Tensor:
-        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])
-        await record_compute(_divide_scope(worker, stack, p.shape[-3]), "orth", p.dtype, *cost)
-        return skip_placeholder(lambda p: make_left_factor(p, method, worker.seed, step, warmup), p)
-
-    # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
-    term = _PartialProduct(worker, m, state.basis)
+    worker = term.worker
+    orthonormalize_owned = partial(skip_placeholder, orth)
     # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
     if worker.mesh.shards.size > 1:
         p = await _reduce_to_shards(stack, term, compressed, exchange)
-        return await StackAxis.over_shards(stack, worker).gather_from_owners(await orthonormalize_owned(p), "P")
+        return await StackAxis.over_shards(stack, worker).gather_from_owners(orthonormalize_owned(p), "P")
     replicas = StackAxis.over_replicas(stack, worker)
     count = replicas.sent
     if exchange is not None:
         p, _ = await exchange.send("P", term.compute().narrow(-3, 0, count))
         p = exchange.clear_padding("P", pad_batch(p, -3, stack.count)).narrow(-3, 0, count)
-        u = await orthonormalize_owned(p)
+        u = orthonormalize_owned(p)
     elif compressed:
         u = await _average_among_replicas(term, replicas, orthonormalize_owned)
     else:
-        return await replicas.gather_from_owners(await orthonormalize_owned(replicas.select_owned(term.compute())), "P")
+        return await replicas.gather_from_owners(orthonormalize_owned(replicas.select_owned(term.compute())), "P")
     u = pad_batch(u, -3, stack.count)
     # Matmuls round by the layout, which must not depend on whether the stack is padded.
     return u.contiguous() if count % stack.mesh.owners else u
 
 
-def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return a copy of ``worker`` that tells the timing model how many ranks share the QRs of the batch ``stack``.
-
-    ``owned`` is the number of matrices per rank. With k ranks, up to k matrices take the simulated time of one.
-    """
-    if (scope := worker.scope) is None:
-        return worker
-    owners = round_up(stack.count, stack.mesh.owners) // owned * len(scope.parameters) // len(stack.names)
-    return worker.with_scope(replace(scope, owners=owners)) if owners > 1 else worker
-
-
-class _PartialProduct(NamedTuple):
+class PartialProduct(NamedTuple):
     """A lazy batched matmul ``m^T @ basis`` of this rank's rows of Dion's momentum and of the last right factor."""
 
     worker: Worker
     m: Tensor
     basis: Tensor
+    timed_dtype: torch.dtype
 
     def compute(self) -> Tensor:
-        return self.m.mT @ self.basis
+        return self._multiply(self.m, self.basis)
+
+    def _multiply(self, m: Tensor, basis: Tensor) -> Tensor:
+        with time_matmuls_as(self.timed_dtype):
+            return m.mT @ basis
 
     def defer(self, arrange: Callable[[Tensor], Tensor]) -> Any:
         """Return ``arrange(self.compute())`` as a lazy input for a collective. Delaying the matmul saves memory."""
-        return self.worker.ops.lazily(lambda m, basis: arrange(m.mT @ basis), self.m, self.basis)
+        return self.worker.ops.lazily(lambda m, basis: arrange(self._multiply(m, basis)), self.m, self.basis)
 
 
 async def _reduce_to_shards(
-    stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
+    stack: Stack, term: PartialProduct, compressed: bool, exchange: FactorExchange | None
 ) -> Tensor:
     """Reduce-scatter the result of the batched matmul ``term`` over the FSDP group. Each rank gets whole matrices.
 
@@ -194,7 +171,7 @@ async def _reduce_to_shards(
 
 
 async def _average_among_replicas(
-    term: _PartialProduct, group: StackAxis, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
+    term: PartialProduct, group: StackAxis, orthonormalize_owned: Callable[[Tensor], Tensor]
 ) -> Tensor:
     """Average the matrices that the batched matmul ``term`` produces over DDP replicas, and orthonormalize each mean.
 
@@ -209,7 +186,7 @@ async def _average_among_replicas(
     async def divide() -> Tensor:
         terms = term.defer(lambda p: p.narrow(-3, 0, divided))
         p = await replicas.reduce_scatter(terms, dim=-3, mean=True, part="P")
-        u: Tensor = await replicas.all_gather(await orthonormalize_owned(p), dim=-3, part="P")
+        u: Tensor = await replicas.all_gather(orthonormalize_owned(p), dim=-3, part="P")
         return u
 
     async def average_rest() -> Tensor:
@@ -224,7 +201,7 @@ async def _average_among_replicas(
         return flat[..., :size].reshape(*flat.shape[:-1], *rest)
 
     async def repeat() -> Tensor:
-        u = await orthonormalize_owned(await average_rest())
+        u = orthonormalize_owned(await average_rest())
         return u.contiguous()  # the layout of an all-gathered U, so that later matmuls round identically
 
     if divided in (0, count):

@@ -38,7 +38,6 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal, NamedTuple
 
@@ -47,24 +46,28 @@ from pydantic import model_validator
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.counting.counter import call_uncounted, time_matmuls_as
 from simdist.errors import InputError
 from simdist.linalg.blockwise import multiply_blockwise
-from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.fused_products import add_product
 from simdist.linalg.zero_padding import mark_nonzero_matrices, pad_batch
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.descent import Descent
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
-from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
+from simdist.optimizers.low_rank.left_factor import (
+    LeftFactorName,
+    PartialProduct,
+    compute_left_factor,
+    make_left_factor,
+)
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
-from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.optimizers.stack import split_like
 from simdist.optimizers.tensor_slices import TensorForm
@@ -138,8 +141,6 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     #: Whether hooks need the step's gradient. Otherwise it is freed early, since per-replica gradients are large.
     keeps_gradient: ClassVar[bool] = False
-    # FLOPs: 1 for G + R, 2 for the residual update, 2 for the parameter update.
-    operations: ClassVar[float] = 5.0
 
     rank: PositiveInt | None = None
     rank_fraction: PositiveFraction | None = None
@@ -289,7 +290,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         the sum of gradient and old residual. A is ``seen.captured``, M's approximation. Overrides may run collectives.
         """
         _, keep, clear = self.plan()
-        return state._replace(buffer=add_product(seen.accumulated, seen.cleared, seen.u.mT, keep, -clear))
+        with time_matmuls_as(self.multiplies_in(seen.accumulated)):
+            return state._replace(buffer=add_product(seen.accumulated, seen.cleared, seen.u.mT, keep, -clear))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Let a subclass adjust the optimizer state after each step, e.g. to change the rank of the approximation.
@@ -328,13 +330,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         shares_weights = self.syncs_replicas(stack.shape, stack.mesh) and x.ndim > 3 and x.shape[1:] == grad.shape[1:]
         if not (shares_weights or x.shape == grad.shape == state.buffer.shape):
             return None
-        if stack._slices > 1:
-            return await tensor_parallel.simulate_step(self, stack, x, state, worker)
         nonzero = mark_nonzero_matrices(grad)[..., 0, 0]
         # Before their first step, stacked replicas share one residual.
         accumulated = state.buffer.add_(grad) if state.buffer.shape == grad.shape else grad.add_(state.buffer)
         descent, _ = await self._begin_descent(stack, accumulated, state, worker)
-        await self._record_descent(stack, x, state, worker, descent.factor, nonzero)
+        self._report_rank_loss(stack, state, worker, descent.factor, nonzero)
         descent.move(x, lr, out=x)
         return descent.finish(state)
 
@@ -366,7 +366,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         """
         if sent is not None:
             return sent
-        return w if self.cleared == "average" else multiply_blockwise(accumulated, u)
+        return w if self.cleared == "average" else self._multiply(accumulated, u)
 
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
@@ -377,7 +377,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         ``scenarios/one_file.py`` has a version without options, and ``tests/optimizers/references.py`` one unsharded.
         """
         if stack._slices > 1:
-            return x, await tensor_parallel.simulate_step(self, stack, x, state, worker)
+            return await tensor_parallel.simulate_step(self, stack, x, grad, state, worker)
         buffer_dtype = state.buffer.dtype
         basis_dtype = state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
@@ -392,10 +392,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Steps 2 to 5: the power iteration, with all of its collectives.
         descent, w = await self._begin_descent(stack, accumulated, state, worker)
         factor = descent.factor
-        await self._record_descent(stack, x, state, worker, factor, nonzero)
+        self._report_rank_loss(stack, state, worker, factor, nonzero)
 
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
-        new = descent.move(x, lr)
+        with time_matmuls_as(self.multiplies_in(x)):
+            new = descent.move(x, lr)
 
         # Step 7: R <- keep M - clear W U^T.
         seen = StepIntermediates(accumulated, descent.u, w, factor.update, factor.squares, kept_grad, descent.cleared)
@@ -411,22 +412,19 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         state = await self.adapt(stack, worker, seen, state)
         return new, state._replace(buffer=state.buffer.to(buffer_dtype), basis=state.basis.to(basis_dtype))
 
-    async def _record_descent(
-        self, stack: Stack, x: Tensor, state: Any, worker: Worker, factor: FactorResult, nonzero: Tensor
+    def _report_rank_loss(
+        self, stack: Stack, state: Any, worker: Worker, factor: FactorResult, nonzero: Tensor
     ) -> None:
-        """Report the directions that matrices with a ``nonzero`` gradient lost, and the matmuls of steps 6 and 7."""
+        """Report the directions that matrices with a ``nonzero`` gradient lost."""
         report_rank_loss(worker, stack.names, state.step, factor.count_directions(), self.get_rank(state), nonzero)
-        # Their memory traffic is already counted in the elementwise update.
-        matmul = replace(self._matmul_cost(stack, state, worker), numbers=0.0)
-        await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
         """Return the matmul dtype that the timing model assumes: bfloat16 for bfloat16 state, else ``x.dtype``."""
         return torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
 
-    def _matmul_cost(self, stack: Stack, state: Any, worker: Worker) -> Cost:
-        """Return the FLOPs and memory traffic of multiplying each matrix shard in ``stack`` by a low-rank factor."""
-        return matmul_cost(stack.rows, state.basis.shape[-1], stack.shape[1], count_charged_matrices(stack, worker))
+    def _multiply(self, m: Tensor, u: Tensor) -> Tensor:
+        with time_matmuls_as(self.multiplies_in(m)):
+            return multiply_blockwise(m, u)
 
     def _should_average_buffers(self, stack: Stack, state: Any) -> bool:
         every = self.average_buffers_every
@@ -445,40 +443,32 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         - The normalized W, which the weight update uses.
         """
         m, n = stack.shape
-        low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         context = FactorContext(self.plan().right, StackLayout(m, n, stack.count, worker, len(stack.names)))
         right = RIGHT_FACTORS[context.choice.right_factor]
-        cost = right.cost(stack.rows, low_rank, context)
-        dtype = accumulated.dtype
-        matmul = self._matmul_cost(stack, state, worker)
         if isinstance(right, ExactFactorMethod):
-            await record_compute(worker, "orth", dtype, *cost)
             u, factor = await right.apply(accumulated, state.basis, context)
-            await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
-            return u, accumulated @ u, None, factor
-        await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
+            return u, self._multiply(accumulated, u), None, factor
         exchange = None
         if compressed and self.encodes_factors:
-            exchange = FactorExchange(self, stack, worker, int(state.step), self.get_rank(state))
-        u = await compute_left_factor(
-            stack, accumulated, state, compressed, worker, self._left_method, self.cqr_warmup, exchange
-        )
-        # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
-        await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
+            # The step only seeds noise, unless a subclass reads it from its channel.
+            exchange = FactorExchange(
+                self, stack, worker, call_uncounted(partial(int, state.step)), self.get_rank(state)
+            )
+        step = int(state.step) if self._left_method in ("rcqr", "cqr") else 0  # only these methods depend on it
+        orth = partial(make_left_factor, name=self._left_method, seed=worker.seed, step=step, warmup=self.cqr_warmup)
+        # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
+        term = PartialProduct(worker, accumulated, state.basis, self.multiplies_in(accumulated))
+        u = await compute_left_factor(stack, term, orth, compressed, exchange)
         sent = None
         if exchange is not None:
-            w, sent = await exchange.average_right(multiply_blockwise(accumulated, u))
+            w, sent = await exchange.average_right(self._multiply(accumulated, u))
         elif compressed:
             replicas = StackAxis.over_replicas(stack, worker)
-            products = worker.ops.lazily(
-                lambda m, u: multiply_blockwise(m, u).narrow(-3, 0, replicas.sent), accumulated, u
-            )
+            products = worker.ops.lazily(lambda m, u: self._multiply(m, u).narrow(-3, 0, replicas.sent), accumulated, u)
             w = pad_batch(await replicas.axis.mean(products, part="W"), -3, stack.count)
         else:
-            w = multiply_blockwise(accumulated, u)
-        # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
-        await record_compute(worker, "right factor", dtype, *cost)
+            w = self._multiply(accumulated, u)
         return u, w, sent, await right.apply(w, state.basis, context)
 
 

@@ -25,11 +25,10 @@ from pydantic import model_validator
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, svd_cost
 from simdist.linalg.orthonormalize import leading_columns_mask
 from simdist.linalg.positive_qr import PositiveQR, interpolate_from_r, polar_from_r
 from simdist.linalg.upcast import reduced_q
-from simdist.optimizers.low_rank.exact_svd import exact_svd, exact_svd_cost
+from simdist.optimizers.low_rank.exact_svd import exact_svd
 from simdist.optimizers.low_rank.sharded_qr import GramPasses, StackLayout, all_to_all_qr, gram_qr, to_statistic_dtype
 from simdist.settings import Fraction, PositiveInt, Settings
 
@@ -143,12 +142,10 @@ class FactorContext:
 class RightFactorMethod:
     """One way to normalize W in Dion's approximation ``momentum ~ W U^T``, such as QR.
 
-    ``apply`` takes W and the previous step's normalized W. ``cost`` takes the row and column counts of a shard of W. It
-    returns one worker's FLOPs and memory traffic for all matrices. ``reads`` names the settings that the method uses.
+    ``apply`` takes W and the previous step's normalized W. ``reads`` names the settings that the method uses.
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[FactorResult]]
-    cost: Callable[[int, int, FactorContext], tuple[Cost, ...]]
     reads: frozenset[str] = frozenset()
 
 
@@ -156,12 +153,11 @@ class RightFactorMethod:
 class ExactFactorMethod:
     """A method, such as SVD, that computes both factors of ``momentum ~ W U^T`` directly, without a power iteration.
 
-    ``apply`` maps the momentum and the previous normalized W to U and the new normalized W. ``cost`` maps the shape of
-    a shard of W to one worker's FLOPs and memory traffic. ``reads`` names the settings that the method uses.
+    ``apply`` maps the momentum and the previous normalized W to U and the new normalized W. ``reads`` names the
+    settings that the method uses.
     """
 
     apply: Callable[[Tensor, Tensor, FactorContext], Awaitable[tuple[Tensor, FactorResult]]]
-    cost: Callable[[int, int, FactorContext], tuple[Cost, ...]]
     reads: frozenset[str] = frozenset()
 
 
@@ -206,22 +202,6 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     update = q.to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
     return FactorResult(update, torch.where(keep, update, v), squares, keep)
-
-
-def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
-    choice = context.choice
-    layout = context.place
-    owned = choice.orthonormalization == "all_to_all"
-    matrices = -(-layout.matrices // layout.shards.size) if owned and layout.shards.size > 1 else layout.charged
-    # polar and interp add an SVD of an r x r or 2r x r matrix and a matmul with Q.
-    core = {"polar": r, "interp": 2 * r}.get(choice.right_factor)
-    extra = (
-        () if core is None else (svd_cost(core, r, matrices), matmul_cost(layout.m if owned else rows, r, r, matrices))
-    )
-    if owned:
-        return (householder_qr_cost(layout.m, r, matrices), *extra)
-    # With "auto", any work beyond the first pass is recorded when it runs.
-    return (*cholesky_qr_cost(rows, r, matrices, 2 if choice.gram_passes == 2 else 1), *extra)
 
 
 async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
@@ -300,36 +280,16 @@ async def _exact_svd(m: Tensor, v: Tensor, context: FactorContext) -> tuple[Tens
     return pairs.left, FactorResult(pairs.right, torch.where(pairs.keep, pairs.right, v), pairs.squares, pairs.keep)
 
 
-def _block_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
-    assert context.choice.block is not None
-    k = min(context.choice.block, r)
-    blocks = context.place.charged * -(-r // k)
-    if context.choice.signs == "raw":
-        return (householder_qr_cost(context.place.m, k, blocks),)
-    return cholesky_qr_cost(rows, k, blocks, 2 if context.choice.gram_passes == 2 else 1)
-
-
-def _colnorm_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
-    # FLOPs: square, add, divide. Memory: one read for the norms, one read and one write for the division.
-    numel = float(context.place.charged * rows * r)
-    return (Cost(3.0 * numel, 3.0 * numel, "elementwise", kernels=2),)
-
-
 _BY_QR = frozenset({"orthonormalization", "gram_passes"})
 
 RIGHT_FACTORS: dict[RightFactorName, RightFactorMethod | ExactFactorMethod] = {
-    "qr_pos": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR),
-    "colnorm": RightFactorMethod(_colnorm, _colnorm_cost),
-    "polar": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR),
-    "interp": RightFactorMethod(_from_qr, _from_qr_cost, _BY_QR | {"tau"}),
-    "block_qr": RightFactorMethod(_block_qr, _block_cost, frozenset({"gram_passes", "block", "signs"})),
-    # Every worker factorizes the full W.
-    "qr_raw": RightFactorMethod(_qr_raw, lambda rows, r, s: (householder_qr_cost(s.place.m, r, s.place.charged),)),
-    "exact_svd": ExactFactorMethod(
-        _exact_svd,
-        lambda rows, r, s: (exact_svd_cost(s.place, s.choice.orthonormalization == "all_to_all"),),
-        frozenset({"orthonormalization"}),
-    ),
+    "qr_pos": RightFactorMethod(_from_qr, _BY_QR),
+    "colnorm": RightFactorMethod(_colnorm),
+    "polar": RightFactorMethod(_from_qr, _BY_QR),
+    "interp": RightFactorMethod(_from_qr, _BY_QR | {"tau"}),
+    "block_qr": RightFactorMethod(_block_qr, frozenset({"gram_passes", "block", "signs"})),
+    "qr_raw": RightFactorMethod(_qr_raw),
+    "exact_svd": ExactFactorMethod(_exact_svd, frozenset({"orthonormalization"})),
 }
 
 __all__ = [

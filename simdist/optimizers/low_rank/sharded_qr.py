@@ -126,8 +126,7 @@ async def gram_qr(
     if has_second_pass:
         if passes == "auto":
             count = layout.charged * (w.shape[-3] if blocks else 1)
-            cost = cholesky_qr_cost(w.shape[-2], w.shape[-1], count)
-            await record_compute(layout.worker, "right factor", q.dtype, *cost)
+            await record_compute(layout.worker, q.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
         # Every shard has the r x r matrices whole, for all stacks at once, so they would set its peak memory.
         floor = factor.floor
         del factor
@@ -157,7 +156,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
 
 async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout, blocks: bool) -> ShardedQR:
     count = layout.charged * (w.shape[-3] if blocks else 1)
-    await record_compute(layout.worker, "right factor", w.dtype, householder_qr_cost(layout.m, w.shape[-1], count))
+    await record_compute(layout.worker, w.dtype, householder_qr_cost(layout.m, w.shape[-1], count))
     whole = await layout.connect(layout.shards).gather_rows(w, "W", -4 if blocks else -3)
     result = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w), blocks), w.dtype, layout, blocks)
     q = layout.shards.share(pad(result.q, (0, 0, 0, whole.shape[-2] - layout.m)), dim=-2)

@@ -1,4 +1,4 @@
-"""The collectives and costs of Dion's power iteration under FSDP with tensor parallelism (arXiv 2504.05295), for plans.
+"""The collectives and work of Dion's power iteration under FSDP with tensor parallelism (arXiv 2504.05295), for plans.
 
 A worker has an ``m/F x n/T`` block of each matrix and an ``m/F x r/T`` block of the basis V, for F shards and T slices.
 In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends these elements per matrix:
@@ -13,20 +13,18 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends 
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
 
+from simdist.counting.counter import time_matmuls_as
 from simdist.exchange.partial_sums import average_partial_sums
-from simdist.linalg.costs import matmul_cost
 from simdist.linalg.sketched_qr import sketch_rows
 from simdist.linalg.zero_padding import pad_batch
-from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
-from simdist.optimizers.low_rank.left_factor import LeftFactorName, left_factor_cost
+from simdist.optimizers.low_rank.left_factor import LeftFactorName, make_left_factor
 from simdist.optimizers.low_rank.right_factor import (
     RIGHT_FACTORS,
     ExactFactorMethod,
@@ -35,7 +33,7 @@ from simdist.optimizers.low_rank.right_factor import (
 )
 from simdist.optimizers.low_rank.sharded_qr import StackLayout, to_statistic_dtype
 from simdist.optimizers.low_rank.variant import LowRankVariant
-from simdist.optimizers.real_matrices import StackAxis, count_charged_matrices
+from simdist.optimizers.real_matrices import StackAxis
 from simdist.optimizers.stack import Stack
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Axis, MeshShape, Worker
@@ -62,12 +60,13 @@ def select_form(choice: RightFactorSettings) -> TensorForm:
     return "owners" if isinstance(RIGHT_FACTORS[choice.right_factor], ExactFactorMethod) else "factors"
 
 
-async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Any:
-    """Issue the requests of one step on the meta tensor ``x`` [matrices, m/F, n/T], and return the next state."""
+async def simulate_step(
+    rule: LowRankRule, stack: Stack, x: Tensor, grad: Tensor, state: Any, worker: Worker
+) -> tuple[Tensor, Any]:
+    """Run the operators and collectives of a step on the meta tensor ``x`` [matrices, m/F, n/T]."""
     tensor = Axis.from_rank("tensor", stack._slices, 0, worker.mesh.workers.label)
     replicas = (worker if rule.syncs_replicas(stack.shape, stack.mesh) else worker.within("shards")).mesh.replicas
     rank = rule.low_rank(stack.shape)
-    matmul = matmul_cost(stack.rows, rank, x.shape[-1], count_charged_matrices(stack, worker))
     dtype = rule.multiplies_in(x)
     step = int(state.step)
     slices = StackAxis(tensor, len(stack.names), stack.count, worker)
@@ -85,29 +84,31 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
         mean = await average_partial_sums(term[:count], 3, [inner], outer, part, encode if is_encoded else None)
         return pad_batch(mean, -3, stack.count)
 
+    def multiply(a: Tensor, b: Tensor) -> Tensor:
+        with time_matmuls_as(dtype):
+            return a @ b
+
     basis = (await slices.gather_rows(state.basis.to(x.dtype).mT, "V")).mT[..., :rank]
-    await record_compute(worker, "P", dtype, matmul)
-    p = await average(x.mT @ basis, worker.mesh.shards, "P")
+    m = grad + state.buffer.to(x.dtype)
+    p = await average(multiply(m.mT, basis), worker.mesh.shards, "P")
     # Dividing the tall products by rows costs as much as dividing them by matrices.
     owned = -(-stack.count // tensor.size)
-    cost = left_factor_cost(stack.shape[1], rank, rule._left_method, step, rule.cqr_warmup, owned)
-    await record_compute(worker, "orth", x.dtype, *cost)
+    make_left_factor(
+        p[:1, :1].expand(owned, stack.shape[1], rank), rule._left_method, worker.seed, step, rule.cqr_warmup
+    )
     await _simulate_left_factor(rule, p, step, slices)
-    await record_compute(worker, "W", dtype, matmul)
-    w = await average(x @ p, tensor, "W")
+    w = mean = await average(multiply(m, p), tensor, "W")
 
     choice = rule.plan().right
     if choice.orthonormalization == "all_to_all":  # each shard must own equally many matrices
-        w = basis = w.new_empty(slices.sent + -slices.sent % stack.mesh.shards, stack.rows, rank)
+        w = basis = w[:1].expand(slices.sent + -slices.sent % stack.mesh.shards, stack.rows, rank)
     context = FactorContext(choice, StackLayout(stack.shape[0], stack.shape[1], len(w), worker, len(stack.names)))
     right = RIGHT_FACTORS[choice.right_factor]
-    await record_compute(worker, "right factor", x.dtype, *right.cost(stack.rows, rank, context))
     await right.apply(w, basis, context)
-    # The elementwise update counts the memory traffic of these two.
-    await record_compute(worker, "factors", dtype, *[replace(matmul, numbers=0.0)] * 2)
     if rule._should_average_buffers(stack, state):
         await StackAxis.over_replicas(stack, worker).mean(x, "buffer")
-    return state._replace(step=state.step + 1)
+    residual = (m - multiply(mean, p.mT)).to(state.buffer.dtype)
+    return x - multiply(mean, p.mT), state._replace(buffer=residual, step=state.step + 1)
 
 
 async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: StackAxis) -> None:

@@ -6,7 +6,9 @@ import torch
 from simdist import ComputeSettings, Scenario
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import ATTENTION_BLOCK, PassOperators, count_attended_keys
-from simdist.linalg.costs import newton_schulz_cost
+from simdist.counting.counter import WorkCounter
+from simdist.counting.work import merge_work
+from simdist.linalg.newton_schulz import newton_schulz
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -61,8 +63,12 @@ def test_attended_keys_are_those_of_the_blocks_that_a_mask_keeps(length, window,
 @pytest.mark.parametrize(("rows", "columns", "seconds"), [(4096, 4096, 5.1e-3), (65536, 16384, 1.008)])
 def test_newton_schulz_takes_its_published_time(rows, columns, seconds):
     """The times are from microsoft/dion at de21d36b9cb9, ``qr/benchmark.ipynb``."""
-    cost = newton_schulz_cost(rows, columns, 5)
-    op = ComputeOp(cost.flops, 2 * cost.numbers, "optimizer", work=cost.work, format="bfloat16", kernels=cost.kernels)
+    x = torch.empty(1, rows, columns, dtype=torch.bfloat16, device="meta")
+    counter = WorkCounter([x])
+    with counter.watch():
+        newton_schulz(x)
+    (work,) = merge_work(counter.matrix_work)
+    op = ComputeOp(work.flops, work.memory_bytes, "optimizer", work=work.kind, format=work.format, kernels=work.kernels)
     assert time_op(op) == pytest.approx(seconds, rel=0.1)
     assert time_op(op, mfu=0.4) == time_op(op, products=0.676) == op.flops / (989e12 * 0.676)
 
