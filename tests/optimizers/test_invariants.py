@@ -137,10 +137,11 @@ def test_bytes_match_the_closed_form(case: Case, driver: Driver, mesh: MeshShape
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("case", CASES, ids=[case.id for case in CASES])
-def test_drivers_agree_on_transfers(case: Case) -> None:
-    """One coroutine per worker or one for all: the same collectives in the same order."""
+def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
+    """One coroutine per worker or one for all: the same collectives in the same order, the same work."""
     one, other = (random_run(case.rule, MeshShape(2, 2), driver) for driver in DRIVERS)
     assert one.transfers == other.transfers
+    assert one.flops == other.flops
 
 
 @pytest.mark.sample(42)
@@ -177,6 +178,7 @@ def test_diagnostics_do_not_change_results_or_traffic(case: Case, driver: Driver
     measured = train(driver, mesh, case.rule, PARAMETERS, GRADIENT, steps=STEPS, measure=True)
     assert not differing(plain, measured)
     assert plain.transfers == measured.transfers
+    assert plain.flops == measured.flops
 
 
 LIMITS = [(case.id, limit) for case in CASES for limit in case.same_as]
