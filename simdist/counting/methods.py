@@ -71,7 +71,7 @@ def count_call(
 ) -> Count:
     """Return ``finish`` of the work of ``call(stand-ins)``. ``key`` has all else that the two depend on."""
     settings, pattern = _describe_method(MethodType(id, method))  # a bound method compares its object by identity
-    key = settings, key, stand_ins.key
+    key = settings, key, stand_ins.key, stand_ins.is_plan
     known = _counts.get(key)
     if known is not None and not known.reads_counters:
         return known
