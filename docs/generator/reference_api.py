@@ -49,6 +49,9 @@ def render_api(entries: Mapping[type, str], settings: Mapping[type, str]) -> str
             module, node = _find_declaration(getattr(value, "__module__", path) if path == "simdist" else path, name)
             if isinstance(node, ast.ClassDef) and value in entries:
                 blocks.append(f"{format_docstring(get_doc_summary(value))} See [its settings]({entries[value]}).")
+                listed = MEMBERS.get(f"{path}.{name}".removeprefix("simdist."), "").split()
+                lines = [_render_member(value, member, {}) for member in listed]
+                blocks += ["Members:\n\n" + "\n".join(lines).rstrip()] if lines else []
             elif isinstance(node, ast.ClassDef):
                 blocks += _render_class(value, classes, settings.get(value))
             else:

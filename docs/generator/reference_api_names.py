@@ -165,6 +165,7 @@ MEMBERS = {
     "supports_unequal_owners supports_stacking cycle step_pattern multiple count_smallest_batch check syncs_replicas "
     "rule_for decayed init couples_stacks prepare_step prepare_with_closure update evaluated describe_state",
     "optimizers.FollowsProgress": "run_length progress with_run_length",
+    "optimizers.OrthDion": "low_rank adapt exchange_factor",
     "optimizers.Stack": "names shape rows count decay mesh fans local_numel counter padding per_matrix",
     "optimizers.Closure": "average_loss multiply_hessian",
     "optimizers.StepInputs": "stack x grad state",

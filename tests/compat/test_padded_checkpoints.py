@@ -83,7 +83,11 @@ def assert_resumes_to_the_released_bytes_and_time(name, parent, release):
     run = assert_resumes_to_the_uninterrupted_results(name, parent, settings, release)
     released = read_json(locate_fixtures(release) / "finished" / name / "summary.json")
     assert run.summary["ledger_sha256"] == released["ledger_sha256"]
-    assert run.summary["simulated_seconds"] == pytest.approx(released["simulated_seconds"], rel=1e-9)
+    # The stored steps keep the update costs that their release declared, and the later ones have counted costs.
+    fresh = simdist.run(run.scenario, parent / "fresh", progress=False)
+    low, high = sorted(one["simulated_seconds"] for one in (released, fresh.summary))
+    assert low * (1 - 1e-9) <= run.summary["simulated_seconds"] <= high * (1 + 1e-9)
+    assert high < 1.02 * low
 
 
 @pytest.mark.sample(2)

@@ -91,11 +91,14 @@ def test_auto_decides_by_the_condition_of_the_gram_matrix(condition: float, expe
 
 def test_auto_books_what_it_does() -> None:
     """More passes are more operations, and each worker books the same."""
-    parameters, g, flops = [Parameter("a", (40, 9))], with_condition(300.0), {}
-    for passes in (1, 2, "auto"):
+
+    def count(passes: Any, condition: float) -> float:
+        g = with_condition(condition)
         rule = aligned(g, gram_passes=passes)
-        flops[passes] = train(Rounded(), MeshShape(1, 4), rule, parameters, lambda *_: g, steps=1, timed=True).flops
-    assert flops[1] < flops["auto"] == flops[2]
+        return train(Rounded(), MeshShape(1, 4), rule, [Parameter("a", (40, 9))], lambda *_: g, 1, timed=True).flops
+
+    assert count("auto", 300.0) - count("auto", 1.0) == pytest.approx(count(2, 300.0) - count(1, 300.0))
+    assert count(2, 300.0) > count(1, 300.0)
 
 
 def test_all_to_all_is_cheaper_than_a_gram_pass_when_m_b_is_below_f_r_w() -> None:

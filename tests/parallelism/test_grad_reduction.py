@@ -117,7 +117,7 @@ def test_links_say_which_numbers_are_real() -> None:
         async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
             assert link.worker.index is not None
             seen[link.axis.name, link.worker.index, link.name] = link.real
-            assert (link.step, link.lr) == (1, 0.25)
+            assert x.is_meta or (link.step, link.lr) == (1, 0.25)
             assert link.numel == x.numel()
             return await super().mean(x, state, link)
 

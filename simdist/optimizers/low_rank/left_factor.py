@@ -52,13 +52,13 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
     n, r = p.shape[-2:]
     if name == "householder" or n <= r:
         return orthonormalize(p)
+    direct = cholesky_q(p) if name == "cqr" and step >= warmup else None
+    if direct is not None and decide(direct[1].all(), planned=True):
+        return direct[0]
     k = sketch_rows(r)
-    sketch = normal((k, n), seed, "left factor", step=step) / math.sqrt(k)
-    q, ok = sketched_qr(p, sketch)
-    if name == "cqr" and step >= warmup:
-        direct, direct_ok = cholesky_q(p)
-        q = torch.where(direct_ok, direct, q)
-        ok = direct_ok | ok
+    q, ok = sketched_qr(p, normal((k, n), seed, "left factor", step=step) / math.sqrt(k))
+    if direct is not None:
+        q, ok = torch.where(direct[1], direct[0], q), direct[1] | ok
     # Only owners see P, so workers can branch differently. That is safe: no value or message depends on the branch.
     return q if decide(ok.all(), planned=True) else torch.where(ok, q, orthonormalize(p))
 
