@@ -38,8 +38,9 @@ from simdist.codecs import (
     payload_bytes,
     to_bytes,
 )
+from simdist.codecs.variable_length import SIZE_DTYPE
 from simdist.compute_types import CodingCost
-from simdist.counting.counter import call_uncounted
+from simdist.counting.counter import call_uncounted, is_counting
 from simdist.exchange.channel import Channel
 from simdist.exchange.codec_rng import receiver_noise, sender_noise
 from simdist.exchange.costs import adding, coded, encoded
@@ -75,11 +76,16 @@ async def gathered(
 
 
 def _encode(codec: Codec, x: Tensor, channel: Channel, part: str = "", slices: bool = False) -> Payload:
-    # The collective is charged for encoding and decoding.
+    # The collective is charged for encoding and decoding. A count has no messages that give a variable size.
+    if isinstance(codec, VariableLengthCodec) and is_counting():
+        shape = (*x.shape[:-1], 1)
+        return call_uncounted(lambda: (x.new_ones(shape, dtype=torch.uint8), x.new_ones(shape, dtype=SIZE_DTYPE)), [x])
     return call_uncounted(lambda: codec.to_wire(x, sender_noise(codec, channel, part), slices), [x])
 
 
 def _decode(codec: Codec, payload: Payload, like: Tensor, noise: Callable[[], Noise]) -> Tensor:
+    if isinstance(codec, VariableLengthCodec) and is_counting():
+        return call_uncounted(lambda: like.new_ones(*payload[0].shape[:-1], like.shape[-1]), payload)
     return call_uncounted(lambda: codec.from_wire(payload, like.shape[-1], like.dtype, noise()), payload)
 
 

@@ -41,8 +41,8 @@ def assert_resumes_to_the_uninterrupted_results(folder, settings):
     assert list(run.steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)
     totals = read_json(folder / "totals.json")
     [retimed] = run.retime(bandwidth="1Gbit/s")
-    # The stored total comes from the former model of contention.
-    assert run.summary["simulated_seconds"] == pytest.approx(totals["simulated_seconds"], rel=1e-4)
+    # The stored total comes from the former model of contention, and from declared costs of compression.
+    assert run.summary["simulated_seconds"] == pytest.approx(totals["simulated_seconds"], rel=1e-3)
     totals["simulated_seconds"] = run.summary["simulated_seconds"]
     for summary in (run.summary, retimed.summary):
         assert {key: summary[key] for key in totals} == pytest.approx(totals, rel=1e-9)

@@ -128,6 +128,7 @@ def test_irregular_steps_are_counted_alike_everywhere(changes):
         ({"optimizer": ReadsValues(lr=0.01)}, 1),
         ({"optimizer": {"name": "orth_dion", "lr": 0.01, "rank": 2, "factor_codec": "int8"}}, 2),
         ({"compression": {"replicas": {"name": "error_feedback", "codec": "int8"}}}, 1),
+        ({"compression": {"replicas": {"name": "error_feedback", "codec": "fedzip"}}}, 1),
     ],
 )
 def test_later_steps_are_not_counted_again(changes, first_steps, monkeypatch):
