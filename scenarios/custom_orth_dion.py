@@ -32,7 +32,8 @@ def invert_factor(gram: Tensor) -> Tensor:
     r, info = gram.shape[-1], torch.finfo(gram.dtype)
     shift = r * info.eps * gram.diagonal(dim1=-2, dim2=-1) + info.tiny
     upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
-    return torch.linalg.solve_triangular(upper, torch.eye(r).to(gram), upper=True)
+    inverse: Tensor = torch.linalg.solve_triangular(upper, torch.eye(r).to(gram), upper=True)
+    return inverse
 
 
 def cholesky_qr(a: Tensor) -> Tensor:

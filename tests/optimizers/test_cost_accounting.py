@@ -35,7 +35,9 @@ def test_an_update_reads_gradients_and_reads_and_writes_all_else(case: Any) -> N
     assert len(passes) == len(state.params)
     assert {op.method for op in computed} == {rule.name}, "so that measured seconds are found by its name"
     # three matrices on four shards: what fills a stack up is not counted
-    assert 0 < sum(op.memory_bytes for op in passes) <= 3 * bytes_of(state.params) + 2 * bytes_of(held)
+    one_kernel = 3 * bytes_of(state.params) + 2 * bytes_of(held)
+    # Messages and norms end a kernel, and selections move more.
+    assert 0 < sum(op.memory_bytes for op in passes) <= (1 if rule.elementwise else 4) * one_kernel
     assert sum(op.flops for op in computed) > 0
     assert sum(op.flops for op in passes) > 0 or COUNTED in rule.name
 
