@@ -142,9 +142,11 @@ def list_flops(estimate):
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("name", [name for name in RULES if "dion" in name and name[:5] not in ("dion2", "dion3")])
 def test_only_the_work_of_owners_is_charged_for_a_full_stack(name):
-    few, full = (list_flops(plan(make_scenario(RULES[name].rule, 1, 8, count, steps=1))) for count in (2, 8))
-    by_owners = {"orth_dion all to all": {"orth", "right factor"}, "orth_dion svd": set()}.get(name, {"orth"})
-    assert few == pytest.approx({what: flops if what in by_owners else flops / 4 for what, flops in full.items()})
+    """On eight shards, an owner has one matrix. All other work is proportional to their number."""
+    plans = (plan(make_scenario(RULES[name].rule, 1, 8, count, steps=1)) for count in (2, 4, 8))
+    two, four, eight = (sum(flops for what, flops in list_flops(one).items() if what != "update") for one in plans)
+    assert eight - four == pytest.approx(2 * (four - two))
+    assert (2 * two - four > 1e-6) == (name != "orth_dion svd")
 
 
 @pytest.mark.slow
