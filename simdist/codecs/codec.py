@@ -226,7 +226,8 @@ class Codec(Settings, ABC):
         # The payload is read or written once, and so is the sum of messages that are decoded together.
         repeated = counted.memory_bytes + messages.payload
         plain = 0 if encodes else messages.plain_bytes // (messages.count if messages.summed else 1)
-        cost = CodingCost(messages.count * counted.flops, messages.count * repeated + plain, max(1, counted.kernels))
+        flops = messages.count * counted.flops or messages.numbers  # a codec that only casts
+        cost = CodingCost(flops, messages.count * repeated + plain, max(1, counted.kernels))
         if getattr(type(self), method) is getattr(Codec, method):
             return cost
         declared = _validate_cost(self, method, getattr(self, method)(messages))

@@ -90,15 +90,20 @@ class FusedKernels:
         """Track the results of an operator that is fused. It reads at most ``limit`` bytes of each operand."""
         is_coded = self.are_coded(operands)
         size = max((x.numel() for x in results), default=0)
-        stage = self._first_stage
+        for x in operands:
+            value, numel = self._values[_identify(x)], count_distinct(x)
+            if value.reads and size > numel and any(one.numel > THREAD_BLOCK_ELEMENTS * numel for one in value.reads):
+                self.store([x])
+                self._values[_identify(x)] = _Value(value.stage + 1)
+        stage = max([self._first_stage, *(self._values[_identify(x)].stage for x in operands)])
         reads: frozenset[_Read] = frozenset()
         for x in operands:
             key, numel = _identify(x), count_distinct(x)
             value = self._values[key]
-            if value.reads and size > numel and any(one.numel > THREAD_BLOCK_ELEMENTS * numel for one in value.reads):
+            # The result of an earlier stage is computed again, unless writing and reading it moves less.
+            if value.stage < stage and 2 * x.untyped_storage().nbytes() < sum(one.nbytes for one in value.reads or ()):
                 self.store([x])
-                value = self._values[key] = _Value(value.stage + 1)
-            stage = max(stage, value.stage)
+                value = self._values[key]
             if value.reads is None:
                 nbytes = min(numel * x.element_size(), limit or x.nbytes)
                 reads |= {_Read(key, int(x.storage_offset()), nbytes, x.untyped_storage().nbytes(), numel)}

@@ -32,7 +32,7 @@ def test_only_numbers_that_travel_as_they_are_cost_nothing(name: str, dtype: tor
         else:
             assert cost is not None
             assert cost.numbers == 1000, "so that measured times are found"
-            assert min(cost.memory_bytes, cost.kernels) > 0
+            assert min(cost.flops, cost.memory_bytes, cost.kernels) > 0
 
 
 @pytest.mark.limit(15)

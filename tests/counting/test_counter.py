@@ -38,6 +38,7 @@ def count(function, device="meta", shape=(ROWS, COLUMNS)):
         (lambda x, y: x * y[:1].expand_as(x), N, 2 * PASS + 4 * COLUMNS, 1),
         (lambda x, y: x / x.sum(-1, keepdim=True), 2 * N, 2 * PASS, 1),
         (lambda x, y: x / x.sum(), 2 * N, 3 * PASS + 4, 2),
+        (lambda x, y: x.sum(-1) * y.sum(), 2 * N + ROWS, 2 * PASS + 3 * 4 * ROWS + 4, 2),
         (lambda x, y: (x + y) @ y.mT, N, 2 * PASS, 1),
         (lambda x, y: x.topk(1).values, SELECTION * N, PASS + 4 * ROWS, 1),
         (lambda x, y: x.abs().flatten().topk(1).values, (1 + SELECTION) * N, 7 * PASS, 20),

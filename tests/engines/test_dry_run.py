@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
-from simdist.communication.descriptors import ComputeOp, StepOps
+from simdist.communication.descriptors import StepOps
 from simdist.engines.dry_run import META, make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.engines.engine import LocalEngine
 from simdist.optimizers import SGD, AdaDionV2, AdaOrthDion, MuonBP, OrthDion, Rule
@@ -122,13 +121,8 @@ def test_adaptive_rank_stays_fixed_in_a_dry_run() -> None:
 
 
 def without_growth(ops: StepOps) -> list[tuple[Any, ...]]:
-    """Leave out new columns, and the memory traffic of states that have them."""
-    kept = (tuple(op for op in wave if getattr(op, "what", "") != "grow") for wave in ops)
-    return [
-        tuple(replace(op, memory_bytes=0) if isinstance(op, ComputeOp) and op.what == "update" else op for op in wave)
-        for wave in kept
-        if wave
-    ]
+    """Leave out the work of new columns, which is part of the elementwise update."""
+    return [tuple(op for op in wave if getattr(op, "what", "") != "update") for wave in ops]
 
 
 def test_periodic_optimizers_keep_their_period() -> None:

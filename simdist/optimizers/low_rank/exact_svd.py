@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.tolerances import find_storage_noise
-from simdist.optimizers.low_rank.sharded_qr import StackLayout
+from simdist.optimizers.low_rank.sharded_qr import StackLayout, time_as_statistics
 
 
 class SingularPairs(NamedTuple):
@@ -75,7 +75,8 @@ async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackLa
 def _pairs(whole: Tensor, low_rank: int, noise: float, m: int) -> tuple[Tensor, Tensor, Tensor]:
     matrix = whole[..., :m, :].double()
     finite = torch.isfinite(matrix).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
-    u, values, vt = torch.linalg.svd(torch.where(finite, matrix, torch.zeros_like(matrix)), full_matrices=False)
+    with time_as_statistics(whole):
+        u, values, vt = torch.linalg.svd(torch.where(finite, matrix, torch.zeros_like(matrix)), full_matrices=False)
     values = values[..., None, :low_rank]
     norm = torch.linalg.vector_norm(values, dim=-1, keepdim=True)
     keep = (values > noise * norm) & ~find_storage_noise(values, norm, m, whole.shape[-1], whole.dtype)

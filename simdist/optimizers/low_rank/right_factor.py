@@ -29,7 +29,14 @@ from simdist.linalg.orthonormalize import leading_columns_mask
 from simdist.linalg.positive_qr import PositiveQR, interpolate_from_r, polar_from_r
 from simdist.linalg.upcast import reduced_q
 from simdist.optimizers.low_rank.exact_svd import exact_svd
-from simdist.optimizers.low_rank.sharded_qr import GramPasses, StackLayout, all_to_all_qr, gram_qr, to_statistic_dtype
+from simdist.optimizers.low_rank.sharded_qr import (
+    GramPasses,
+    StackLayout,
+    all_to_all_qr,
+    gram_qr,
+    time_as_statistics,
+    to_statistic_dtype,
+)
 from simdist.settings import Fraction, PositiveInt, Settings
 
 RightFactorName = Literal["qr_pos", "colnorm", "polar", "interp", "block_qr", "qr_raw", "exact_svd"]
@@ -198,7 +205,8 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     q, upper, keep, squares = await gram_qr(w, context.choice.gram_passes, context.place, needs_upper=core is not None)
     if core is not None:
         assert upper is not None
-        q = torch.where(keep, make(PositiveQR(q, upper.double(), keep)), 0.0)
+        with time_as_statistics(w):
+            q = torch.where(keep, make(PositiveQR(q, upper.double(), keep)), 0.0)
     update = q.to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
     return FactorResult(update, torch.where(keep, update, v), squares, keep)

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from simdist.counting.counter import time_matmuls_as
 from simdist.linalg.cholesky_qr import GramFactor, compute_noise_floor, factorize_gram
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
 from simdist.linalg.meta_tensor_branching import decide
@@ -82,6 +84,11 @@ class ShardedQR(NamedTuple):
 def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
     """Cast ``x`` to the dtype in which norms and Gram matrices are reduced: that of ``like``, at least float32."""
     return x.to(torch.promote_types(like.dtype, torch.float32))
+
+
+def time_as_statistics(like: Tensor) -> AbstractContextManager[None]:
+    """Time float64 factorizations in the dtype of ``like``, at least float32, in which the published code runs them."""
+    return time_matmuls_as(torch.promote_types(like.dtype, torch.float32))
 
 
 async def gram_qr(
@@ -173,10 +180,12 @@ async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout:
     shards = layout.connect(layout.shards)
     low_rank = w.shape[-1]
     whole = await shards.send_to_owners(w, "W")
-    qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
+    with time_as_statistics(w):
+        qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
+        made = make(qr)
     # No entry of a factor exceeds sqrt(r), so a larger sentinel value marks dropped columns without an extra message.
     bound = math.sqrt(low_rank)
-    marked = torch.where(qr.keep, make(qr), 2 * bound).to(w.dtype)
+    marked = torch.where(qr.keep, made, 2 * bound).to(w.dtype)
     received = await shards.return_from_owners(marked, "Vbar", rows=w.shape[-2])
     kept = received < 1.5 * bound
     return torch.where(kept, received, torch.zeros_like(received)), kept
