@@ -114,7 +114,8 @@ def test_adaptive_rank_stays_fixed_in_a_dry_run() -> None:
     free = AdaOrthDion(lr=0.1, rank=3, rank_min=1, rank_multiple=1, step_up=1)
     planned, _ = steps_of(scenario((1, 4), optimizer=free), META, 3)
     run, _ = steps_of(scenario((1, 4), optimizer=free), CPU, 3)
-    assert planned[0] == planned[1] == planned[2]
+    assert planned[1] == planned[2]
+    assert without_growth(planned[0]) == without_growth(planned[1])  # the controller starts with fewer operators
     assert run[0] != run[1]
     # but for the columns that grow at its end, the first step is that of the run
     assert without_growth(planned[0]) == without_growth(run[0])
