@@ -13,7 +13,7 @@ from torch import Tensor
 
 import simdist
 from simdist.network import Star
-from simdist.optimizers import AdamW, Rule, Stack, orthonormalize_product
+from simdist.optimizers import AdamW, Rule, Stack, invert_triangular, orthonormalize_product
 from simdist.program import MeshShape, Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
@@ -31,9 +31,7 @@ def invert_factor(gram: Tensor) -> Tensor:
     # The shift keeps the Gram matrices of dependent columns positive definite.
     r, info = gram.shape[-1], torch.finfo(gram.dtype)
     shift = r * info.eps * gram.diagonal(dim1=-2, dim2=-1) + info.tiny
-    upper = torch.linalg.cholesky(gram + shift.diag_embed(), upper=True)
-    inverse: Tensor = torch.linalg.solve_triangular(upper, torch.eye(r).to(gram), upper=True)
-    return inverse
+    return invert_triangular(torch.linalg.cholesky(gram + shift.diag_embed(), upper=True))
 
 
 def cholesky_qr(a: Tensor) -> Tensor:

@@ -50,6 +50,7 @@ _NAMES = {
         "Decay",
         "StepInputs",
         "orthonormalize_product",
+        "invert_triangular",
         "start_average",
     ],
     "simdist.parallelism": ["Values"],

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from simdist.linalg.orthonormalize import infer_precision, is_representable, mask_with_identity
 from simdist.linalg.upcast import upcast_to_float32
@@ -25,6 +26,8 @@ _FP16_MAX = torch.finfo(torch.float16).max
 _DEPENDENT_ERRORS = 4
 #: The last pass drops a column of Q whose squared norm is at most this.
 _MIN_SQUARED_NORM = 0.25
+#: The size from which a triangular solve takes a GPU longer than the further launches of inverting by halves.
+_MIN_HALVED_SIZE = 128
 
 
 class GramFactor(NamedTuple):
@@ -113,12 +116,27 @@ def factorize_gram(gram: Tensor, length: int, floor: Tensor, was_sent: bool = Fa
     identity = torch.eye(gram.shape[-1], dtype=gram.dtype, device=gram.device)
     bound = torch.linalg.vector_norm(overlap, dim=-1, keepdim=True).add_(1).sqrt_()
     lower = torch.where(has_failed, bound * identity, lower)
-    inverse = torch.linalg.solve_triangular(lower.mT, identity, upper=True).mul_(weight.mT)
+    inverse = invert_triangular(lower.mT).mul_(weight.mT)
 
     pivots = lower.diagonal(dim1=-2, dim2=-1).unsqueeze(-2).square() * squares
     is_resolved = (pivots > floor) & (received > 0) & ~is_saturated
     next_floor = torch.maximum(floor / pivots, overlap.clamp_max(1) * (_DEPENDENT_ERRORS * arithmetic))
     return GramFactor(inverse, lower, keep, norms, shift, next_floor, is_resolved)
+
+
+def invert_triangular(upper: Tensor) -> Tensor:
+    """Return the inverse of each upper triangular matrix ``[..., r, r]``, as Dion's Cholesky QR computes it."""
+    size = upper.shape[-1]
+    identity = torch.eye(size, dtype=upper.dtype, device=upper.device)
+    if size < _MIN_HALVED_SIZE or size % 2:
+        inverse: Tensor = torch.linalg.solve_triangular(upper, identity, upper=True)
+        return inverse
+    # A solve goes column by column, so one for both diagonal blocks together takes half as long.
+    half = size // 2
+    diagonal = torch.stack([upper[..., :half, :half], upper[..., half:, half:]])
+    first, second = torch.linalg.solve_triangular(diagonal, identity[:half, :half], upper=True)
+    corner = (first @ upper[..., :half, half:] @ second).neg_()
+    return torch.cat([torch.cat([first, corner], -1), pad(second, (half, 0))], -2)
 
 
 def compute_noise_floor(gram: Tensor, noise: float, blocks: bool = False) -> Tensor:

@@ -12,6 +12,7 @@ from simdist.program.run_length import FollowsProgress
 from simdist.settings.registry import export_lazily
 
 if TYPE_CHECKING:
+    from simdist.linalg.cholesky_qr import invert_triangular as invert_triangular
     from simdist.optimizers.ada_orth_dion import AdaOrthDion as AdaOrthDion
     from simdist.optimizers.adadion import AdaDionV1 as AdaDionV1
     from simdist.optimizers.adadion import AdaDionV2 as AdaDionV2
@@ -80,4 +81,8 @@ _METHODS = {
 }
 
 optimizers.declare_lazily(_METHODS)
-export_lazily(__name__, [*_METHODS.values(), "simdist.optimizers.low_rank.left_factor:orthonormalize_product"])
+_KERNELS = (
+    "simdist.linalg.cholesky_qr:invert_triangular",
+    "simdist.optimizers.low_rank.left_factor:orthonormalize_product",
+)
+export_lazily(__name__, [*_METHODS.values(), *_KERNELS])

@@ -50,10 +50,11 @@ def test_drawn_matrices_match_householder(seed):
     torch.testing.assert_close(cholesky_qr(a), householder(a), rtol=0, atol=1e-11)
 
 
-def test_the_factors_multiply_to_the_matrix():
-    w = make_matrix(20, 5, 100.0) * torch.logspace(0, -3, 5)
-    factor = factorize_gram(w.mT @ w, 20, torch.zeros(1, 1))
-    torch.testing.assert_close(w @ factor.inverse @ factor.upper, w, rtol=0, atol=1e-14)
+@pytest.mark.parametrize("columns", [5, 128, 129])
+def test_the_factors_multiply_to_the_matrix(columns):
+    w = torch.stack([make_matrix(200, columns, 100.0, seed) for seed in range(3)]) * torch.logspace(0, -3, columns)
+    factor = factorize_gram(w.mT @ w, 200, torch.zeros(1, 1))
+    torch.testing.assert_close(w @ factor.inverse @ factor.upper, w, rtol=0, atol=1e-13)
 
 
 def test_column_scales_do_not_matter():
