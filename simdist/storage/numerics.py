@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 #: Increase this when the same recording and settings give other simulated times.
-TIMING_REVISION = 3
+TIMING_REVISION = 4
 FORMER_TIMES_NOTE = (
     "The stored times come from an earlier release's timing model. New retimings use the current model, so compare "
     "them only with each other"
