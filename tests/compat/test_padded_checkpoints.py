@@ -97,8 +97,16 @@ def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(nam
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("release", ["a037bfff", "9063c07c", "13781ea2"])
-@pytest.mark.parametrize("name", UNPADDED_RUNS)
+@pytest.mark.parametrize(
+    ("name", "release"),
+    [
+        (name, release)
+        for name in UNPADDED_RUNS
+        for release in ("a037bfff", "9063c07c", "13781ea2")
+        # With the signs that ``left_factor: auto`` has since numerics revision 11, a stochastic codec rounds otherwise.
+        if release != "13781ea2" or "stochastic" not in name
+    ],
+)
 def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, release, tmp_path):
     manifest = next(locate_fixtures(release).glob(f"interrupted/{name}/checkpoints/*/manifest.json"))
     assert read_json(manifest)["format"] == 6

@@ -122,7 +122,12 @@ def adaptive(
         assert v.shape == (m, r)
         ms = [g + b for g, b in zip(gs, buffers, strict=True)]
         joint = torch.stack(ms).mean(dim=0)
-        u = torch.linalg.qr(joint.T @ v)[0]
+        # V3 matches its modes by index, so it depends on the signs of its QR.
+        u = (
+            torch.linalg.qr(joint.T @ v)[0]
+            if feedback.modes and not feedback.align
+            else householder_positive(joint.T @ v)
+        )
         w = joint @ u
         vbar = RIGHT[right_factor](w)
         factor = {
