@@ -1,45 +1,35 @@
-"""Kernels that an optimizer selects by device, such as Newton-Schulz in bfloat16 on a GPU."""
+"""The dtype of Newton-Schulz under ``ns_dtype: auto``, which is bfloat16 on a GPU."""
 
 from __future__ import annotations
 
 from abc import ABC
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Literal
+
+import torch
 
 from simdist.optimizers.base import Rule
 
 
-class KernelChoice(NamedTuple):
-    """A setting, and the values that its ``auto`` stands for. They give the same update up to rounding."""
-
-    key: str
-    cpu: str
-    gpu: str
-
-
-NS_DTYPE = KernelChoice("ns_dtype", cpu="same", gpu="bfloat16")
-
-
 class DeviceKernels(Rule, ABC):
-    """Base class for an optimizer with a setting whose default, ``auto``, selects the kernel that suits the device.
+    """Base class for an optimizer with the setting ``ns_dtype``.
 
-    A simulated GPU is timed with its own kernel. The values come from the CPU's kernel, so that no loss depends on
+    A CPU that simulates a GPU times the GPU's kernel. It computes its own, so that no loss there depends on
     ``compute.device``.
     """
 
-    _kernel_choice: ClassVar[KernelChoice]
+    if TYPE_CHECKING:  # each optimizer declares the field
+        ns_dtype: Literal["auto", "same", "bfloat16"] = "auto"
+
     _is_timed_on_gpu: bool = False
 
     @property
     def _has_auto_kernel(self) -> bool:
-        return bool(getattr(self, self._kernel_choice.key) == "auto")
+        return self.ns_dtype == "auto"
 
     @property
-    def _computed_kernel(self) -> Any:
-        return self._kernel_choice.cpu if self._has_auto_kernel else getattr(self, self._kernel_choice.key)
-
-    @property
-    def _timed_kernel(self) -> Any:
-        return self._kernel_choice.gpu if self._has_auto_kernel and self._is_timed_on_gpu else self._computed_kernel
+    def _timed_dtype(self) -> torch.dtype | None:
+        """The dtype in which the iteration is timed, or None for that in which it runs."""
+        return torch.bfloat16 if self._has_auto_kernel and self._is_timed_on_gpu else None
 
 
 def time_gpu_kernels(rule: Rule) -> Rule:
@@ -52,7 +42,7 @@ def time_gpu_kernels(rule: Rule) -> Rule:
 
 
 def run_gpu_kernels(rule: Rule) -> Rule:
-    """Return the optimizer for a real job on GPUs, which runs the kernels that its simulation timed."""
+    """Return the optimizer for parameters on a GPU, which runs the kernel that a simulation times."""
     if not (isinstance(rule, DeviceKernels) and rule._has_auto_kernel):
         return rule
-    return rule.model_copy(update={rule._kernel_choice.key: rule._kernel_choice.gpu})
+    return rule.model_copy(update={"ns_dtype": "bfloat16"})

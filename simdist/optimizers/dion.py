@@ -30,7 +30,7 @@ class Dion(LowRankOptimizer):
     ``(F-1)/F^2 n r`` elements over the shards if F does not divide the number of matrices of this shape.
 
     Deviations: Set ``rank`` or ``rank_fraction``; microsoft/dion defaults to full rank. It orthonormalizes with
-    ``left_factor: rcqr``. The default here, Householder QR, gives the same update and is cheaper on small matrices.
+    ``left_factor: rcqr``. The default here, a batched Cholesky QR, gives the same update.
     ``average_buffers_every`` and ``cleared: own`` limit the drift between the replicas' momentum buffers; they are not
     part of the published algorithm.
 

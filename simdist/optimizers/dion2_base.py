@@ -35,7 +35,7 @@ from simdist.counting.counter import time_matmuls_as
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Stack
-from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
+from simdist.optimizers.device_kernels import DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
@@ -72,8 +72,6 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
     symmetric_kernels: bool = False
     scale: Scale = "spectral"
     form: Form = "auto"
-
-    _kernel_choice = NS_DTYPE
 
     @property
     @abstractmethod
@@ -158,5 +156,5 @@ class SubmatrixOptimizer(FullMatrixMixin, DeviceKernels, SpectralOptimizer):
 
     def _orthogonalize(self, chosen: Tensor) -> Tensor:
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else chosen.dtype
-        with time_matmuls_as(torch.bfloat16 if self._timed_kernel == "bfloat16" else None, self.symmetric_kernels):
+        with time_matmuls_as(self._timed_dtype, self.symmetric_kernels):
             return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), chosen)

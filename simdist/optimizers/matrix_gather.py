@@ -87,8 +87,6 @@ async def assemble_matrices(
 ) -> Tensor:
     """Assemble the full matrices that this worker processes from row shards ``[..., matrices, rows, cols]``.
 
-    The caller should record compute only for the matrices returned.
-
     Args:
         form: ``owner`` gives each worker its share of the matrices; ``gather`` and ``replicated`` give it all.
         x: this worker's rows of every matrix.

@@ -19,7 +19,7 @@ from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.truncated_svd import polar
 from simdist.linalg.zero_padding import skip_placeholder
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
-from simdist.optimizers.device_kernels import NS_DTYPE, DeviceKernels
+from simdist.optimizers.device_kernels import DeviceKernels
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
@@ -65,8 +65,6 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
     scale: Scale = "spectral_clipped"
     form: Form = "auto"
 
-    _kernel_choice = NS_DTYPE
-
     @property
     def _has_auto_kernel(self) -> bool:
         return self.kernel == "newton_schulz" and self.ns_dtype == "auto"
@@ -108,7 +106,7 @@ class MuonBase(FullMatrixMixin, DeviceKernels, SpectralOptimizer, ABC):
         if self.kernel == "svd":
             return skip_placeholder(polar, x)
         dtype = torch.bfloat16 if self.ns_dtype == "bfloat16" else x.dtype
-        with time_matmuls_as(torch.bfloat16 if self._timed_kernel == "bfloat16" else None, self.symmetric_kernels):
+        with time_matmuls_as(self._timed_dtype, self.symmetric_kernels):
             return skip_placeholder(lambda x: newton_schulz(x, self.coefficients, self.ns_steps, dtype), x)
 
 

@@ -23,8 +23,8 @@ By default, an update has these steps. ``scale`` multiplies the learning rate, a
    **All-reduce (mean) over replicas** of W, ``[c, rows, r]``.
 5. ``Vbar = Q`` of the positive-diagonal QR of W, ``[c, rows, r]``. Dion normalizes the columns of W instead.
    In :func:`simdist.optimizers.low_rank.sharded_qr.gram_qr`, called by ``_from_qr`` in ``low_rank/right_factor.py``.
-   **Two all-reduces (sum) over shards** of a Gram matrix ``[c, r, r]``, one per pass of CholeskyQR2.
-6. ``X <- (1 - lr wd) X - lr scale Vbar U^T``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
+   **Two all-reduces (sum) over shards** of a Gram matrix ``[c, r, r]``, one per pass of Cholesky QR.
+6. ``X <- (1 - lr wd) X - lr scale Vbar U^T``, ``[c, rows, n]``. Local. In :meth:`Descent.move`.
 7. ``R <- beta (M - W U^T)``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer.feed_back`.
 8. ``V <- Vbar``, the warm start for the next step. Local. In :meth:`LowRankOptimizer._step`.
 
