@@ -160,7 +160,11 @@ class RealSizeComparison:
     def time_curves(self) -> dict[str, TimeCurve]:
         """Seconds by bandwidth of the methods that reach the loss, and of the fastest of them on one site."""
         curves = self._scale_all(lambda label: self.get_multiplier(label).value)
-        alone = sorted(self._select(curves, is_one_site=True), key=lambda label: min(curves[label].values()))
+        # A changed method cannot win, so it must not displace one that can.
+        alone = sorted(
+            self._select(curves, is_one_site=True),
+            key=lambda label: (self.choices[label].method in self.changed_methods, min(curves[label].values())),
+        )
         return {label: curve for label, curve in curves.items() if label not in alone[1:]}
 
     @cached_property

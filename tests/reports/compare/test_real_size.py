@@ -67,6 +67,13 @@ def test_a_method_on_one_site_shares_its_multiplier():
     assert comparison.ranges[0].high == pytest.approx(1e9)
 
 
+def test_a_changed_method_on_one_site_does_not_hide_another():
+    multipliers = {"A": BASELINE, "B": TokenMultiplier(0.5)}
+    comparison = build({"A": (1, 1e9), "B": (1, 1e9)}, multipliers, {"A": 2, "B": 2})
+    assert comparison.ranges[0].labels[0] == "B alone"
+    assert replace(comparison, fixed_settings={"B": ["rank"]}).ranges[0].labels[0] == "A alone"
+
+
 @pytest.mark.parametrize(
     ("bandwidth", "expected"),
     [
