@@ -36,7 +36,7 @@ def render_results() -> str:
 def main() -> None:
     """Measure the missing cases if asked to, and write the results."""
     parser = argparse.ArgumentParser(prog="python -m analysis.fidelity.streaming_jobs", description=__doc__)
-    parser.add_argument("--measure", action="store_true", help="first run the missing jobs (root, 10 minutes)")
+    parser.add_argument("--measure", action="store_true", help="first run the missing jobs (root, 20 minutes)")
     if parser.parse_args().measure:
         measure_cases(HERE / "cases.py", CASES, HERE / "data")
     before, _, after = PAGE.read_text("utf-8").split(MARKER)
