@@ -195,6 +195,7 @@ def test_saved_period_is_retimed_and_planned_again_in_its_steady_state(cli, kind
 
 @pytest.mark.slow
 @since_ninth_release
+@pytest.mark.usefixtures("released_cpu_core")
 def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, release):
     stored = locate_fixtures(release) / "folders"
     retimings = list(Path("buckets").glob("*/retimed/*"))
@@ -228,7 +229,10 @@ def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
     cli(COMMANDS["buckets"])
     assert snapshot("buckets", "rank=*/**/*") == before
     cli("run buckets/rank=2 --quiet --out=new")
-    assert_same_timing(Path("new"), Path("buckets/rank=2"))
+    # The new run's update is counted, whereas the stored one has the work that its release declared.
+    new, stored = simdist.load("new"), simdist.load("buckets/rank=2")
+    assert new.scenario.overlap == stored.scenario.overlap
+    assert new.summary["ledger_sha256"] == stored.summary["ledger_sha256"]
 
 
 @pytest.mark.slow

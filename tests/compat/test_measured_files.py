@@ -35,6 +35,7 @@ def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
 @pytest.mark.slow
 @pytest.mark.parametrize("method", JOBS["methods"])
 @pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.usefixtures("released_cpu_core")
 def test_retiming_gives_the_step_that_the_file_predicts(cli, method):
     entry = parse_yaml(Path("measured.yaml").read_text(), "measured.yaml")["methods"][method]
     overrides = " ".join(f"--set={key}={value}" for key, value in entry["overrides"].items())

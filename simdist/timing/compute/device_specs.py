@@ -411,7 +411,7 @@ for _name, _device in {
         SourcedValue(0.0, "nothing to launch on a CPU"),
         SourcedValue(0.0, "nothing was lost in measured steps of DDP over gloo (analysis/fidelity/training)"),
         None,
-        eager=EagerCosts(493e-6, 3.8),
+        eager=EagerCosts(587e-6, 3.2),
     ),
 }.items():
     devices.register(_name)(_device)
