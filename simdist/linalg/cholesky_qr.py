@@ -160,7 +160,20 @@ def cholesky_qr(a: Tensor) -> Tensor:
     """
     q = upcast_to_float32(a)
     q = q / q.abs().amax(dim=-2, keepdim=True).clamp_min_(torch.finfo(q.dtype).tiny)  # keeps the squares in range
-    gram = q.mT @ q
-    first = factorize_gram(gram, a.shape[-2], compute_noise_floor(gram, 0.0))
-    q = q @ first.inverse
-    return (q @ factorize_gram(q.mT @ q, a.shape[-2], first.floor).finish().inverse).to(a.dtype)
+    return run_two_passes(q, 0.0)[0].to(a.dtype)
+
+
+def run_two_passes(a: Tensor, noise: float, precision: Tensor | None = None) -> tuple[Tensor, GramFactor, GramFactor]:
+    """Return Q of each unsharded ``a`` (``[..., n, r]``, in float32 or float64), and the two passes that gave it.
+
+    A column is dropped if its part orthogonal to the earlier ones is below ``noise`` times the Frobenius norm, or below
+    ``precision`` (``[..., 1, 1]``) times its own norm.
+    """
+    gram = a.mT @ a
+    floor = compute_noise_floor(gram, noise)
+    if precision is not None:
+        floor = torch.maximum(floor, precision.square() * gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2))
+    first = factorize_gram(gram, a.shape[-2], floor)
+    q = a @ first.inverse
+    second = factorize_gram(q.mT @ q, a.shape[-2], first.floor).finish()
+    return q @ second.inverse, first, second

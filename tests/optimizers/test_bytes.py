@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, Muon, OrthDion, muon
 from simdist.optimizers.base import Rule
-from simdist.optimizers.low_rank import left_factor, right_factor, sharded_qr
+from simdist.optimizers.low_rank import left_factor
 from simdist.program import Worker
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
 from tests.optimizers import byte_forms as forms
@@ -84,8 +84,6 @@ def test_rules_send_the_hand_computed_bytes(monkeypatch: pytest.MonkeyPatch) -> 
     base, all_to_all, gather, full = 1032192, 258048, 1032192, 147456
     # what is sent does not depend on what a kernel answers, and these are slow
     monkeypatch.setattr(left_factor, "cholesky_qr", lambda p: p)
-    kept = torch.ones((1, r), dtype=torch.bool)
-    monkeypatch.setattr(sharded_qr, "positive_qr", lambda w, noise: right_factor.PositiveQR(w, w[..., :r, :], kept))
     monkeypatch.setattr(muon, "newton_schulz", lambda x, *_: x)
     parameters, constant = [Parameter(f"p{i}", (m, n)) for i in range(8)], torch.ones(m, n)
 

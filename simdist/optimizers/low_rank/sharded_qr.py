@@ -22,10 +22,10 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.counting.counter import time_matmuls_as
-from simdist.linalg.cholesky_qr import GramFactor, compute_noise_floor, factorize_gram
+from simdist.linalg.cholesky_qr import GramFactor, compute_noise_floor, factorize_gram, run_two_passes
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
 from simdist.linalg.meta_tensor_branching import decide
-from simdist.linalg.orthonormalize import mask_with_identity
+from simdist.linalg.orthonormalize import infer_precision, mask_with_identity
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
 from simdist.optimizers.cost_accounting import record_compute
@@ -173,15 +173,19 @@ async def _gather_and_factorize(w: Tensor, squares: Tensor, layout: StackLayout,
 async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout: StackLayout) -> tuple[Tensor, Tensor]:
     """Compute the QR of the row-sharded matrices ``w``, using all-to-alls to give each worker some whole matrices.
 
-    ``make`` maps a QR to the matrix to send back, such as Q. Columns that are linearly dependent or only rounding noise
-    are zeroed. Returns this worker's rows of the result, and a mask that is False in the zeroed columns. Without
-    sharding, every replica factorizes all matrices.
+    ``make`` maps a QR to the matrix to send back, such as Q, and must not depend on R's scale. Columns that are
+    linearly dependent or only rounding noise are zeroed. Returns this worker's rows of the result, and a mask that is
+    False in the zeroed columns. Without sharding, every replica factorizes all matrices.
     """
     shards = layout.connect(layout.shards)
     low_rank = w.shape[-1]
     whole = await shards.send_to_owners(w, "W")
+    q = to_statistic_dtype(whole[..., : layout.m, :], like=w)
+    precision = 2 * infer_precision(q).to(q.dtype)  # a codec may have rounded W
+    q = q / q.abs().amax(dim=(-2, -1), keepdim=True).clamp_min_(torch.finfo(q.dtype).tiny)  # keeps the squares in range
+    q, first, second = run_two_passes(q, layout.noise_floor(w), precision)
+    qr = _drop_noise(PositiveQR(q, (second.upper @ first.upper).double(), second.keep), w.dtype, layout)
     with time_as_statistics(w):
-        qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
         made = make(qr)
     # No entry of a factor exceeds sqrt(r), so a larger sentinel value marks dropped columns without an extra message.
     bound = math.sqrt(low_rank)
