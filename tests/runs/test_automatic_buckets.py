@@ -155,7 +155,7 @@ def test_drawn_stragglers_have_the_mean_severity():
 )
 def test_no_slightly_longer_link_shortens_a_step_under_varying_conditions(condition):
     wide = {**ORTH_DION, "workload.width": 64, "workload.context": 16, "compute.device": "cpu-core"}
-    planned = plan(configure({**wide, "network.bandwidth": "30Mbit/s"}))
+    planned = plan(configure({**wide, "network.bandwidth": "10Mbit/s"}))
     scenario = override(planned.scenario, condition)
     steps = planned.recorded_steps.select([1] * 200)
     # The choice without the condition changes at another latency, which must not show either.
