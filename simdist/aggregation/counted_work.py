@@ -40,14 +40,14 @@ def combine_timed(
 def _count(method: Aggregation, links: Sequence[ReductionContext], values: Sequence[Any]) -> Count:
     first = links[0]
 
-    def combine(own: Any) -> Coroutine[Any, Any, Any]:
+    def combine(counted: Aggregation, own: Any) -> Coroutine[Any, Any, Any]:
         step, rows = own
         gradients, states, contexts = {}, {}, {}
         for link, pair, real in zip(links, *rows, strict=True):
             gradients[link.name], states[link.name] = pair
             axis, worker = make_first_axis(link.axis), make_first_worker(link.worker)
             contexts[link.name] = replace(link, axis=axis, worker=worker, step=step, lr=_COUNTED_LR, real=real)
-        return method.combine(gradients, states, contexts)
+        return counted.combine(gradients, states, contexts)
 
     def finish(count: Count) -> Count:
         merged = (merge_work(part._replace(matrices=0, is_batched=True) for part in own) for own in count.matrix_work)

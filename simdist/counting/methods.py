@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Sequence
-from contextlib import closing
-from functools import lru_cache
+from contextlib import closing, suppress
+from functools import lru_cache, partial
 from types import MethodType
 from typing import Any, NamedTuple
 
@@ -62,14 +62,14 @@ class Count(NamedTuple):
         return self._replace(matrix_work=(*self.matrix_work[:-1], last), elementwise=elementwise)
 
 
-def count_call(
-    method: Settings,
+def count_call[M: Settings](
+    method: M,
     key: Hashable,
     stand_ins: StandIns,
-    call: Callable[[Any], Coroutine[Any, Any, Any]],
+    call: Callable[[M, Any], Coroutine[Any, Any, Any]],
     finish: Callable[[Count], Count] = Count.add_declared,
 ) -> Count:
-    """Return ``finish`` of the work of ``call(stand-ins)``. ``key`` has all else that the two depend on."""
+    """Return ``finish`` of the work of ``call(method, stand-ins)``. ``key`` has all else that the two depend on."""
     settings, pattern = _describe_method(MethodType(id, method))  # a bound method compares its object by identity
     key = settings, key, stand_ins.key, stand_ins.is_plan
     known = _counts.get(key)
@@ -79,15 +79,25 @@ def count_call(
     if (count := _counts.get((key, phases))) is not None:
         return count
     if is_built_in(method):
-        count = finish(_count_anyhow(stand_ins, phases, call, may_cache=False))
-    else:  # an integer in a user's state may be no counter, so it keeps its value
-        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), call, may_cache=known is None))
+        count = finish(_count_anyhow(stand_ins, phases, partial(call, method), may_cache=False))
+    else:
+        # A user's object may keep tensors, which the stand-ins must not reach. An integer in its state may be no
+        # counter, so it keeps its value.
+        on_copy = partial(call, _copy_attributes(method))
+        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), on_copy, may_cache=known is None))
     if len(_counts) >= _MAX_COUNTS:
         _counts.clear()
     if not (count.failure and stand_ins.is_plan):
         _counts.setdefault(key, count)
         _counts[key, phases] = count
     return count
+
+
+def _copy_attributes[M: Settings](method: M) -> M:
+    """Return a deep copy of ``method``, or ``method`` itself if it holds something that cannot be copied."""
+    with hide_work(), suppress(Exception):  # Copying can raise anything, as for a lock or a file.
+        return method.model_copy(deep=True)
+    return method
 
 
 @lru_cache(maxsize=256)

@@ -80,9 +80,9 @@ async def prepare_updates(
 async def _prepare_timed_step(rule: Rule, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
     stacks = tuple(one.stack for one in inputs)
 
-    def prepare(values: Any) -> Coroutine[Any, Any, Any]:
+    def prepare(counted: Rule, values: Any) -> Coroutine[Any, Any, Any]:
         steps = [StepInputs(stack, *own) for stack, own in zip(stacks, values, strict=True)]
-        return rule.prepare_step(steps, make_first_worker(worker))
+        return counted.prepare_step(steps, make_first_worker(worker))
 
     stand_ins = StandIns([one[1:] for one in inputs], worker, [_get_counter_shape(stack) for stack in stacks])
     count = count_call(rule, (stacks, describe_worker(worker)), stand_ins, prepare)
@@ -154,8 +154,8 @@ def _count_update(a: Assignment, values: tuple[Tensor, Tensor, Any], worker: Wor
         count = count._replace(elementwise=count.elementwise.scale(real))
         return count.add_declared([Work(a.rule.operations * real * stack.local_numel)])
 
-    def update(own: Any) -> Coroutine[Any, Any, Any]:
-        return apply_update(a, own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
+    def update(counted: Rule, own: Any) -> Coroutine[Any, Any, Any]:
+        return apply_update(replace(a, rule=counted), own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
 
     key = stack, a._slices, a.placement, describe_worker(worker)
     return count_call(

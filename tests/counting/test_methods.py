@@ -4,8 +4,10 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
+from pydantic import PrivateAttr
 from torch import Tensor
 
+import simdist
 from simdist.aggregation import Compression
 from simdist.codecs import Codec, Messages, codec_named, decoding, encoding
 from simdist.communication.descriptors import ComputeOp
@@ -198,3 +200,22 @@ def test_top_k_is_timed_as_a_radix_selection():
     cost = encoding(codec_named("topk"), Messages(n, torch.float32, 8 * n / 100))
     assert (cost.flops, cost.kernels) == (pytest.approx(550 * n, rel=0.01), 21)
     assert cost.memory_bytes == pytest.approx(28 * n, rel=0.03)
+
+
+class Remembering(Plain):
+    _devices: list = PrivateAttr(default_factory=list)
+
+    def rule_for(self, role):
+        return self
+
+    async def update(self, stack, x, grad, state, lr, worker):
+        self._devices.append(grad.device.type)
+        return x - lr * len(set(self._devices)) * grad, state
+
+
+def test_counting_leaves_the_attributes_of_a_users_object_alone(tmp_path):
+    hashes = set()
+    for rule in (Plain(lr=0.1), Remembering(lr=0.1)):
+        settings = simdist.Scenario(steps=2, workload={"name": "teacher"}, optimizer=rule)
+        hashes.add(simdist.run(settings, tmp_path / type(rule).__name__, progress=False).summary["params_sha256"])
+    assert len(hashes) == 1

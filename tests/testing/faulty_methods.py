@@ -4,6 +4,7 @@ import itertools
 from typing import ClassVar
 
 import torch
+from pydantic import PrivateAttr
 
 from simdist.aggregation import Compression
 from simdist.codecs import Codec
@@ -58,15 +59,15 @@ class Uncounted(Mean):
 
 
 class HiddenMomentum(Mean):
-    momenta: ClassVar[dict] = {}
+    _momenta: dict = PrivateAttr(default_factory=dict)
 
     def init(self, link, x):
-        self.momenta[link.name, link.worker.index] = 0
+        self._momenta[link.name, link.worker.index] = 0
         return x
 
     def compress(self, x, link):
-        self.momenta[link.name, link.worker.index] += x
-        return self.momenta[link.name, link.worker.index].clone()
+        self._momenta[link.name, link.worker.index] += x
+        return self._momenta[link.name, link.worker.index].clone()
 
 
 class MeasuredCost(Mean):
