@@ -27,12 +27,9 @@ BANDWIDTHS = ["10Mbit/s", "100Mbit/s", "1Gbit/s", "10Gbit/s", "100Gbit/s"]
 SHARED: dict[str, Any] = {"weight_decay": 0.0, "auxiliary": AdamW(lr=0.08)}
 #: The settings that analysis/findings/scaling/trials.csv selects, at four sites.
 METHODS: dict[str, dict[str, Any]] = {
-    "AdamW": {"optimizer": GroupedAdamW(lr=0.016, betas=(0.5, 0.95), **SHARED)},
+    "AdamW": {"optimizer": GroupedAdamW(lr=0.032, betas=(0.75, 0.95), **SHARED)},
     "Muon": {"optimizer": Muon(lr=0.12, mu=0.75, scale="spectral", **SHARED)},
-    "Orth-Dion": {
-        "optimizer": OrthDion(lr=0.12, form="momentum", rank_fraction=0.25, scale="spectral", **SHARED),
-        "optimizer.auxiliary.lr": 0.16,
-    },
+    "Orth-Dion": {"optimizer": OrthDion(lr=0.12, form="momentum", rank_fraction=0.25, scale="spectral", **SHARED)},
     "MuLoCo": {
         "optimizer": Muon(lr=0.12, mu=0.75, scale="spectral", **SHARED),
         "schedule": {"name": "muloco", "every": 5, "outer": {"lr": 0.8, "momentum": 0.2}, "compression": None},
