@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Sequence
-from contextlib import closing, suppress
-from functools import lru_cache, partial
+from contextlib import closing
+from functools import cache, lru_cache, partial
 from types import MethodType
 from typing import Any, NamedTuple
 
@@ -83,21 +83,18 @@ def count_call[M: Settings](
     else:
         # A user's object may keep tensors, which the stand-ins must not reach. An integer in its state may be no
         # counter, so it keeps its value.
-        on_copy = partial(call, _copy_attributes(method))
-        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), on_copy, may_cache=known is None))
+        get_copy = cache(partial(method.model_copy, deep=True))  # called in the count, which reports a failure
+
+        def call_copy(values: Any) -> Coroutine[Any, Any, Any]:
+            return call(get_copy(), values)
+
+        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), call_copy, may_cache=known is None))
     if len(_counts) >= _MAX_COUNTS:
         _counts.clear()
     if not (count.failure and stand_ins.is_plan):
         _counts.setdefault(key, count)
         _counts[key, phases] = count
     return count
-
-
-def _copy_attributes[M: Settings](method: M) -> M:
-    """Return a deep copy of ``method``, or ``method`` itself if it holds something that cannot be copied."""
-    with hide_work(), suppress(Exception):  # Copying can raise anything, as for a lock or a file.
-        return method.model_copy(deep=True)
-    return method
 
 
 @lru_cache(maxsize=256)

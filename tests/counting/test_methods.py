@@ -1,5 +1,6 @@
 """The counts of users' methods: on every engine and in plans, in irregular steps, and beside declared work."""
 
+import threading
 from typing import Any, NamedTuple
 
 import pytest
@@ -219,3 +220,14 @@ def test_counting_leaves_the_attributes_of_a_users_object_alone(tmp_path):
         settings = simdist.Scenario(steps=2, workload={"name": "teacher"}, optimizer=rule)
         hashes.add(simdist.run(settings, tmp_path / type(rule).__name__, progress=False).summary["params_sha256"])
     assert len(hashes) == 1
+
+
+class Locked(Remembering):
+    _lock: Any = PrivateAttr(default_factory=threading.Lock)
+
+
+def test_an_object_that_cannot_be_copied_is_not_counted():
+    rule = Locked(lr=0.1)
+    with pytest.warns(UserWarning, match="cannot be counted.*lock"):
+        record(steps=1, optimizer=rule)
+    assert set(rule._devices) <= {"cpu"}
