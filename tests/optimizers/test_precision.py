@@ -135,6 +135,10 @@ def test_weak_directions_are_kept_and_absent_ones_are_not(method, precision, spe
     assert count_directions(run_method(method, 64, spectrum, PRECISIONS[precision])) == directions
 
 
+def test_owners_do_not_take_the_rounding_of_a_sent_factor_for_directions():
+    assert count_directions(run_method("all_to_all", 64, {"rank": 8}, PRECISIONS["factors bf16"])) == 8
+
+
 @pytest.mark.parametrize("rank", [8, 256])
 def test_truncated_svd_finds_the_rank_in_float32(rank):
     assert count_directions(leading_pairs(make_gradient(decay=2, rank=rank).float(), 256)) == rank
