@@ -81,6 +81,12 @@ class WireCodecs:
         outer = label.wire == "grads" and label.purpose in OUTER_PURPOSES and "outer" in self.names
         return "outer" if outer else label.wire
 
+    @property
+    def are_passes_elementwise(self) -> bool:
+        """Whether the passes' parameters and gradients are encoded element by element, without random numbers."""
+        codecs = (codec for kind, codec in self.codecs.items() if kind in ("params", "grads", "vectors"))
+        return all(codec.pointwise and codec.random == "no" for codec in codecs)
+
     def coder(self, request: Collective, step: int) -> RequestCodec:
         """Return the object that encodes and decodes the tensors of one collective call in training step ``step``."""
         passes = self.computes if request.label.purpose in PASS_PURPOSES else None

@@ -154,7 +154,9 @@ class LocalEngine(Engine):
         It computes the gradients of ``chunk`` workers at a time; with None, as many as fit a memory budget. ``wiring``
         has the codecs for sent tensors. The callback ``hold`` may sleep to slow the run to simulated time.
         """
-        return cls(program, [make_cohort_worker(mesh, seed, chunk)], StackedResolver(mesh, wiring), hold)
+        cohort = make_cohort_worker(mesh, seed, chunk)
+        cohort.ops.sends_whole_stacks = wiring.are_passes_elementwise
+        return cls(program, [cohort], StackedResolver(mesh, wiring), hold)
 
     def start(self) -> None:
         self._block.start()

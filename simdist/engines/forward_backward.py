@@ -46,21 +46,21 @@ def compute_gradients(objective: Objective, params: Params, buffers: Params, wor
 
 
 def run_micro_batch(
-    objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: int = 1
+    objective: Objective, params: Params, buffers: Params, micro: MicroBatch, workers: float = 1
 ) -> MicroBatchResult:
     """Run forward and backward on the micro-batch ``micro``, and return its loss, gradients and new buffers.
 
     ``objective`` provides the loss, which is divided by the number of gradient accumulation steps. If ``micro``
-    concatenates the batches of several ``workers``, the sum of their losses is differentiated. Raises RunError if a
-    parameter that was assumed to be unused receives a gradient.
+    concatenates the batches of several ``workers``, or is a part of one, the loss is multiplied by that number.
+    Raises RunError if a parameter that was assumed to be unused receives a gradient.
     """
 
     def scale_loss(loss: Tensor) -> Tensor:
         scaled = scale_for_accumulation(loss, objective)
         scaled = objective.scaler.apply(scaled) if objective.scaler else scaled
-        return scaled * workers if workers > 1 else scaled
+        return scaled * workers if workers != 1 else scaled
 
-    with objective.around(micro.draw):
+    with objective.around(micro.draw), objective.compiling():
         if objective.differentiate is not None:
             result = objective.differentiate(params, buffers, micro, scale_loss)
         else:

@@ -31,7 +31,7 @@ from simdist.errors import InputError, ProgramError, trap_exit
 from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
 from simdist.program import Axis, MeshShape, Worker
-from simdist.program.offers import UnitChoice
+from simdist.program.offers import SectionMark, UnitChoice
 from simdist.program.program import Donation, Program
 from simdist.program.rank_collapse import RANK_LOSS
 from simdist.program.requests import Collective, Request, Wave
@@ -391,6 +391,7 @@ class LockstepBlock:
         """
         answers: list[Any] = [None] * len(programs)
         record: list[WaveOps] = []
+        section: int | None = None
         try:
             self.resolver.wave = 0
             while True:
@@ -409,12 +410,18 @@ class LockstepBlock:
                     )
                 if results:
                     return results, tuple(record)
-                answers, ops = self.resolver.resolve(waves)
-                self.resolver.wave += 1
-                if ops:
-                    record.extend(ops)
-                    if hold is not None:
-                        hold(tuple(record))
+                if not isinstance(waves[0], SectionMark):
+                    answers, ops = self.resolver.resolve(waves)
+                    self.resolver.wave += 1
+                elif waves[0].record is None:
+                    answers, ops, section = [(None,)], (), len(record)
+                else:
+                    answers, ops = [(tuple(record[section:]),)], waves[0].record
+                    del record[section:]
+                    section = None
+                record.extend(ops)
+                if ops and hold is not None and section is None:
+                    hold(tuple(record))
         finally:
             for program in programs:
                 program.close()

@@ -125,7 +125,7 @@ class Assignment:
             return dict.fromkeys(self.parameters, x.new_empty(self._slices.shard_shape))
         dim = -len(self.stack.shape) - 1
         if not (self.whole or self.by_rows):
-            return {name: x.select(dim, i) for i, name in enumerate(self.parameters)}
+            return dict(zip(self.parameters, x.unbind(dim), strict=False))  # padding has no name
         per_parameter = len(self.stack.names) // len(self.parameters)
         parts = x.narrow(dim, 0, len(self.stack.names)).split(per_parameter, dim)
         if self.by_rows:

@@ -25,6 +25,7 @@ from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import Worker, together
 from simdist.program.purity_checks import check_purity, isolate_inputs
 from simdist.program.replica_drift import measure_drift
+from simdist.program.requests import Reduce
 from simdist.program.weight_layout import get_matrix_shape
 from simdist.program.worker import Gradients, PackFn, UsageHint
 from simdist.settings import declares
@@ -156,6 +157,19 @@ class Reduction:
             buffer: self._pack(buffer, partial(gradients.packed, use="own" if keeps_all else use), use, worker, dtype)
             for buffer, use in uses.items()
         }
+
+    def list_plain_averages(self, worker: Worker) -> list[Reduce]:
+        """Return the means over replicas that follow the reduce-scatters, if nothing else receives their results.
+
+        There is one request, without a tensor, for each encoding. The list is empty if any gradient has another use.
+        """
+        replicas = worker.labelled("grad_reduce", "", "grads").mesh.replicas
+        if replicas.size == 1 or self.deferred or self.attack or self.chosen.replicas or self.chosen.shards:
+            return []
+        pieces = [piece for unit in self.layout.units for buffer in unit.buffers for piece in buffer]
+        if not all(piece.synced for piece in pieces):
+            return []
+        return [replicas.mean_request(None, wire=wire) for wire in dict.fromkeys(piece.wire for piece in pieces)]
 
     def pack_unit(self, unit: UnitLayout, gradients: Values, worker: Worker) -> dict[Any, Any]:
         """Like :meth:`pack`, for the full ``gradients`` of one unit by name, which have the dtype of the reduction."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cached_property
@@ -23,10 +24,12 @@ from simdist.parallelism.local_step import GradientRule, GradientTransform
 from simdist.parallelism.pass_order import issue_parts, sequential_segments
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
+from simdist.parallelism.whole_stacks import WholeStacks
 from simdist.program import MeshShape, Worker
 from simdist.program.forward_segment import CostScales
 from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
+from simdist.settings import is_built_in
 
 if TYPE_CHECKING:
     from simdist.parallelism.privacy.mechanism import GaussianMechanism
@@ -163,6 +166,7 @@ class Job:
         evaluates_shards: Whether validation and the final model do too. The parameters that a schedule gathers for them
             are then still shards, which only built-in schedules expect.
         secondary_shards: The N of ``mesh.reshard_after_forward`` if it is below the number of shards, and otherwise 1.
+        compiles: Whether ordinary training passes use ``torch.compile``.
     """
 
     task: Task
@@ -207,6 +211,7 @@ class Job:
     pads_stacks: bool = False
     secondary_shards: int = 1
     reduces_in: torch.dtype = torch.float32
+    compiles: bool = False
 
     @property
     def gradient_rule(self) -> GradientRule | None:
@@ -304,6 +309,16 @@ class Job:
             secondary_shards=self.secondary_shards,
         )
 
+    @cached_property
+    def whole_stacks(self) -> WholeStacks | None:
+        """The parameters in stacks, or None if a step's transfers vary or need more than plain means of gradients."""
+        task = self.task
+        reduces_plainly = not (self.attack or self.compressions.replicas or self.compressions.shards)
+        is_deferred = self.defers_replica_sync or self.clips_before_averaging
+        changes_params = not task.buffers().keys().isdisjoint(self._layout.pieces)
+        varies = self.transforms or task.scale_costs or changes_params or self._layout.frozen_names
+        return WholeStacks(self._layout, self.precision) if reduces_plainly and not (is_deferred or varies) else None
+
     def _select_gradient_sync(self) -> GradientSync | None:
         if self.compressions.whole or self.clips_before_averaging:
             return "once"
@@ -358,16 +373,18 @@ class Job:
             tracked_params=self.tracked_params,
             counts_unlabeled=counts_unlabeled,
             joins=task.joins,
+            splits=task.joins and task.vectorises and is_built_in(task),
             vectorises=task.vectorises,
             # Verifying that workers' batches can be concatenated is expensive, so do it only at steps 1, 2, 4, 8, ...
             verify_joins=task.audited and step & (step - 1) == 0,
             accumulation_dtype=self.precision.reduce,
             around=task.around,
+            compiling=task.compiling if self.compiles else nullcontext,
             differentiate=task.differentiate,
             stacked_loss=self.stacked_loss,
         )
         if scaler is not None:
-            objective = objective.override(scaler=scaler)
+            objective = objective.override(scaler=scaler, compiling=objective.compiling)
         for transform in self.transforms:
             objective = transform.adapt(objective, step, micros, data_shard)
         return objective

@@ -40,7 +40,9 @@ class LabelWeights:
             assert objective.differentiate is not None
             return objective.differentiate(params, buffers, micro, lambda loss: part(self.scale(loss, micro)))
 
-        return objective.override(differentiate=differentiate) if self.by_slot else objective
+        if not self.by_slot:
+            return objective
+        return objective.override(differentiate=differentiate, compiling=objective.compiling)
 
 
 async def weigh_labels(

@@ -8,6 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
+
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction
@@ -19,14 +21,16 @@ from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, Sta
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
 from simdist.parallelism.streaming import UnitStream
 from simdist.parallelism.unit_layout import Piece
+from simdist.parallelism.whole_stacks import WholeStacks
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales
 from simdist.program.loss_scaler import LossScaler
 from simdist.program.objective import Objective
-from simdist.program.offers import can_choose_units, differentiate
+from simdist.program.offers import begin_section, can_choose_units, differentiate, end_section
 from simdist.program.repeats import repeat_each
 from simdist.program.worker import Gradients
+from simdist.program.worker_ops import EagerGradients
 from simdist.settings import is_built_in
 
 
@@ -234,6 +238,7 @@ class _StepPasses:
         # A subclass may treat each micro-batch differently.
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
         self._mutable_params: Values = {}
+        self._has_zero_gradients = False
         # A schedule may have changed the job. Transforms other than SAM may need unsharded parameters or gradients.
         job = replica.job
         is_plain = all(type(transform) is SharpnessAware for transform in job.transforms)
@@ -264,20 +269,51 @@ class _StepPasses:
             self._reducer.reduction = replace(replica.reduction, deferred=deferred, accumulated=self.reduced)
             self.reduced = {}
         self.buffers = await replica._broadcast_buffers(self._worker, self.buffers)
-        run = partial(self._run_micro_batch, micros)
-        await repeat_each(self._worker, micros, run, is_regular=self._is_regular, last_differs=True)
+        stacks = replica.job.whole_stacks if self._worker.ops.sends_whole_stacks and is_built_in(replica) else None
+        if stacks and stacks.suits(next(iter(self.local.values()))) and await begin_section():
+            await self._run_on_stacks(stacks, micros)
+        else:
+            await self._run_micro_batches(micros)
         if self.buffers or replica.mutable_pieces:
             after = self._gradients.buffers()
             self.buffers = {name: after[name] for name in self.buffers}
             self.local = self.local | await replica.kept(self._worker, self.local, self._mutable_params, after)
         return self._loss
 
+    async def _run_on_stacks(self, stacks: WholeStacks, micros: Sequence[int]) -> None:
+        """Compute the values of a round on whole stacks, and end the section with the record of its FSDP units."""
+        replica = self._replica
+        worker = self._worker
+        mesh = worker.mesh
+        key = micros, mesh.workers.label, *((axis.name, axis.size) for axis in (mesh.replicas, mesh.shards))
+        if key not in stacks.records:
+            # The record needs only shapes. The copy shares the parameters that stay gathered between rounds.
+            recorder = copy(self)
+            recorder._has_zero_gradients, recorder.reduced = True, {}
+            await recorder._run_micro_batches(micros)
+            del recorder
+            stacks.records[key] = await end_section(())
+            await begin_section()
+        full = await stacks.gather(self.local, worker)
+        self._gradients = await differentiate(worker, self._make_objective(micros), full, self.buffers)
+        self._gradients.expect_averages(replica.reduction.list_plain_averages(worker))
+        self._loss = self._gradients.loss()
+        self._accumulate(await stacks.reduce(self._gradients, self.local, worker))
+        await end_section(stacks.records[key])
+
+    async def _run_micro_batches(self, micros: Sequence[int]) -> None:
+        run = partial(self._run_micro_batch, micros)
+        await repeat_each(self._worker, micros, run, is_regular=self._is_regular, last_differs=True)
+
+    def _accumulate(self, shards: Values) -> None:
+        self.reduced = {name: self.reduced[name] + x if name in self.reduced else x for name, x in shards.items()}
+
     async def _run_micro_batch(self, micros: Sequence[int], micro: int) -> None:
         scales = self._replica.job.batch_costs.select(self._worker, self._step, micro, self._data_shard)
         is_streamed = self._may_stream and await can_choose_units()
         shards, memories = await (self._stream if is_streamed else self._gather_whole)(micros, micro, scales)
         self.memories = {**self.memories, **memories}
-        self.reduced = {name: self.reduced[name] + x if name in self.reduced else x for name, x in shards.items()}
+        self._accumulate(shards)
 
     async def _stream(self, micros: Sequence[int], micro: int, scales: CostScales) -> tuple[Values, CompressionStates]:
         replica = self._replica
@@ -334,9 +370,15 @@ class _StepPasses:
 
     async def _differentiate(self, micros: Sequence[int], full: Values) -> None:
         replica = self._replica
+        if self._has_zero_gradients:
+            zeros = {name: x.new_zeros(()).expand(1, 1, *x.shape[2:]) for name, x in full.items()}
+            self._packed = replica.packed(EagerGradients(zeros, torch.zeros(()), {}), self._worker)
+            return
         self._mutable_params = {piece.name: full[piece.name] for piece in replica.mutable_pieces}
         objective = self._make_objective(micros)
         self._gradients = await differentiate(self._worker, objective, full, {**self.buffers, **self._mutable_params})
         self._packed = replica.packed(self._gradients, self._worker)
+        if is_built_in(replica):  # a subclass may use the gradients between the two reductions
+            self._gradients.expect_averages(replica.reduction.list_plain_averages(self._worker))
         self._gradients.release()
         self._loss = self._gradients.loss()

@@ -98,10 +98,12 @@ class Objective:
             then a 1 or 0 per parameter for whether it received a gradient on this worker.
         joins: Whether the simulator may concatenate several workers' batches along dimension 0. The combined batch's
             loss must equal the mean of the individual losses for any parameters, and must use no random numbers.
+        splits: Whether a batch, a tuple of tensors, may likewise be divided, with losses weighted by their examples.
         vectorises: Whether ``run`` is safe under ``torch.func.vmap`` and batches are equally shaped tuples of tensors.
         verify_joins: Whether to verify a user's ``joins`` claim against the individual workers' losses.
         accumulation_dtype: The dtype for gradient accumulation over micro-batches, or None for the parameter dtype.
         around: Returns the context manager that wraps a micro-batch's forward and backward pass.
+        compiling: Returns a context in which the model may run compiled. It allows one ordinary backward pass.
         differentiate: A custom forward and backward pass, as used for user modules. None uses autograd on ``run``.
         stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, batched over workers, or None.
         counts_unlabeled: Whether the loss vector ends with the number of micro-batches that contain no target labels.
@@ -115,10 +117,12 @@ class Objective:
     unreached: frozenset[str] = frozenset()
     tracked_params: tuple[str, ...] = ()
     joins: bool = False
+    splits: bool = False
     vectorises: bool = False
     verify_joins: bool = False
     accumulation_dtype: torch.dtype | None = None
     around: Callable[[RngKey], AbstractContextManager[object]] = field(default=lambda draw: nullcontext())
+    compiling: Callable[[], AbstractContextManager[object]] = nullcontext
     differentiate: ForwardBackwardFn | None = None
     stacked_loss: StackedLossFn | None = None
     counts_unlabeled: bool = False
@@ -131,9 +135,11 @@ class Objective:
     def override(self, **fields: Any) -> Objective:
         """Return a copy with the given dataclass ``fields`` replaced.
 
-        The copy runs each simulated worker separately, because batching workers may be invalid for the new loss.
+        The copy runs each simulated worker separately, because batching workers may be invalid for the new loss. So may
+        compiling, which is off unless ``fields`` keeps it.
         """
-        return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
+        fields.setdefault("compiling", nullcontext)
+        return replace(self, joins=False, splits=False, vectorises=False, stacked_loss=None, **fields)
 
 
 #: A validation function: ``(params, buffers, batch) -> scalar loss``.

@@ -2,7 +2,7 @@
 
 A worker *offers* work to the engine. The engine batches gradient computations and training steps, and caches calls on
 meta tensors. If the engine declines, the worker does the work itself. An offer takes no simulated time and is not
-recorded. Only runs such as federated or asynchronous training use offers; synchronous engines already share such work.
+recorded. Only runs such as federated or asynchronous training offer gradients; synchronous engines already share them.
 """
 
 from __future__ import annotations
@@ -65,6 +65,16 @@ class UnitChoice(Offer):
     wanted: int | None
 
 
+@dataclass(frozen=True, eq=False)
+class SectionMark(Offer):
+    """The start of a section of a step, or its end if ``record`` is given.
+
+    At the end, the engine replaces the section's timing records by ``record``, and answers with those that it removed.
+    """
+
+    record: tuple[Any, ...] | None = None
+
+
 class StepResult(NamedTuple):
     """One worker's result of a training step that the engine ran in a batch with other workers.
 
@@ -122,6 +132,18 @@ async def choose_unit(wanted: int | None) -> int | None:
     answer = await issue_offer(UnitChoice(wanted))
     assert answer is not None
     return cast("int | None", answer[0])
+
+
+async def begin_section() -> bool:
+    """Begin a section (see :class:`SectionMark`), and return whether that works. Inside ``together``, it does not."""
+    return await issue_offer(SectionMark()) is not None
+
+
+async def end_section(record: tuple[Any, ...]) -> tuple[Any, ...]:
+    """End the current section, which is timed as ``record``. Return the record of its own operations."""
+    answer = await issue_offer(SectionMark(record))
+    assert answer is not None
+    return cast("tuple[Any, ...]", answer[0])
 
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:

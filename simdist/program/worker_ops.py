@@ -31,6 +31,12 @@ class Gradients(Protocol):
         memory by summing the ranks' gradients early. Pass ``"own"`` if each rank needs its own gradients.
         """
 
+    def expect_averages(self, requests: Sequence[Reduce]) -> None:
+        """Promise that all gradients, once summed over shards, enter nothing but the means over replicas ``requests``.
+
+        The simulator may then give every replica the mean of those sums in place of its own.
+        """
+
     def loss(self) -> Any:
         """Return this worker's training loss in at least float32, possibly as a lazy tensor to pass to a collective.
 
@@ -56,6 +62,9 @@ class EagerGradients:
     def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
         return pack(self._gradients)
 
+    def expect_averages(self, requests: Sequence[Reduce]) -> None:
+        """Do nothing, since the gradients are already computed."""
+
     def loss(self) -> Tensor:
         return self._loss
 
@@ -71,6 +80,8 @@ class WorkerOps(ABC):
 
     #: Which work a worker first asks the engine to share among workers (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
+    #: Whether the passes may send whole stacks (see :mod:`simdist.parallelism.whole_stacks`).
+    sends_whole_stacks = False
     #: A dry run's cache of results for transformer blocks of equal shapes. If None, every block and micro-batch runs.
     block_results: dict[Hashable, Any] | None = None
 

@@ -115,6 +115,7 @@ class BlockActor(CheckpointActor):
         indices = self.blocks[self.me]
         if self.stacking.stacked:
             cohort = make_block_cohort_worker(self.mesh, indices, seed, self.stacking.chunk)
+            cohort.ops.sends_whole_stacks = wiring.are_passes_elementwise
             return [cohort], StackedBlockResolver(self.mesh, wiring, self.exchange)
         resolver = BlockResolver(self.mesh, wiring, self.exchange)
         return [inline_worker(self.mesh, index, seed, resolver.memory) for index in indices], resolver

@@ -10,11 +10,11 @@ from dataclasses import replace
 from typing import ClassVar, Literal, Self
 
 import torch
-import torch.nn.functional as F
 from pydantic import model_validator
 from torch import Tensor
 
 from simdist.errors import InputError
+from simdist.program.objective import StackedLossFn
 from simdist.program.placement import Placement
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
@@ -25,6 +25,7 @@ from simdist.workloads.data.record_layouts import TextFieldsSetting
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
 from simdist.workloads.expert_split import ExpertLayer, ExpertSplit, count_local_experts
+from simdist.workloads.head_loss import compute_head_loss
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.workload import ParamSpec, Role, Size, workloads
 
@@ -292,8 +293,13 @@ class DecoderTask(BaseDecoderTask):
         return parts.make_position_tables(settings.context, settings.head_size, settings.rotary_base, dtype, device)
 
     def _embed(self, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
-        x = F.embedding(tokens, params["embed.weight"])
-        return x + params["positions.weight"][: x.shape[1]] if self.settings.positions == "learned" else x
+        x = parts.look_up(params["embed.weight"], tokens)
+        if self.settings.positions != "learned":
+            return x
+        positions = params["positions.weight"]
+        if positions.ndim == 2:
+            return x + positions[: x.shape[1]]
+        return (x.unflatten(0, (len(positions), -1)) + positions[:, None, : x.shape[1]]).flatten(0, 1)
 
     def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
         settings = self.settings
@@ -305,4 +311,22 @@ class DecoderTask(BaseDecoderTask):
         )
 
     def _read_out(self, params: dict[str, Tensor], x: Tensor) -> Tensor:
-        return parts.apply_norm(x, params, "norm") @ params["embed.weight" if self.settings.tied else "head.weight"].mT
+        return parts.apply_norm(x, params, "norm") @ self._get_head(params).mT
+
+    def _get_head(self, params: dict[str, Tensor]) -> Tensor:
+        return params["embed.weight" if self.settings.tied else "head.weight"]
+
+    def _run_head(self, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
+        x = parts.apply_norm(x, params, "norm")
+        return compute_head_loss(x, self._get_head(params), batch[0][:, 1:], self.output_dtype, self._is_compiling)
+
+    def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
+        # A subclass may change the model, and stacks of experts have no form with copies.
+        is_plain = type(self) is DecoderTask and self.settings.experts is None
+        return self._compute_stacked_loss if is_plain and self._device.type != "meta" else None
+
+    def _compute_stacked_loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
+        (tokens,) = batch
+        if len(tokens) == 1:  # the plain pass, which rounds as on the inline engine
+            return self.loss({name: x.squeeze(0) for name, x in params.items()}, (tokens[0],)).unsqueeze(0)
+        return self.loss(params, (tokens.flatten(0, 1),))

@@ -3,6 +3,9 @@
 The residual stream has shape ``[batch, context, width]``. Keys and values have shape ``[batch, kv_heads, context,
 head_dim]``. Queries have shape ``[batch, kv_heads, group, context, head_dim]``: each key/value head is shared by
 ``group`` query heads (grouped-query attention, arXiv 2305.13245).
+
+The parameters of linear layers and norms may have a leading dimension of *copies*. Each copy then serves an equal,
+consecutive part of the batch, so that one backward pass gives the separate gradients of several replicas.
 """
 
 from __future__ import annotations
@@ -65,6 +68,10 @@ def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
         if bias is None:
             return normalize_by_metric(x, metric, EPS)
         return normalize_by_metric(x - x.mean(-1, keepdim=True), metric, EPS) + bias
+    if gain.ndim == 2:
+        x = F.rms_norm(x, gain.shape[1:], None, EPS) if bias is None else F.layer_norm(x, gain.shape[1:], eps=EPS)
+        rows = x.reshape(len(gain), -1, x.shape[-1]) * gain.unsqueeze(1)
+        return (rows if bias is None else rows + bias.unsqueeze(1)).view(x.shape)
     if bias is None:
         return F.rms_norm(x, gain.shape, gain, EPS)
     return F.layer_norm(x, gain.shape, gain, bias, EPS)
@@ -72,7 +79,21 @@ def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
 
 def linear(x: Tensor, params: Params, name: str) -> Tensor:
     """Apply a linear layer to ``x``, using ``params["{name}.weight"]`` and, if present, ``params["{name}.bias"]``."""
-    return F.linear(x, params[f"{name}.weight"], params.get(f"{name}.bias"))
+    weight, bias = params[f"{name}.weight"], params.get(f"{name}.bias")
+    if weight.ndim == 2:
+        return F.linear(x, weight, bias)
+    rows = x.reshape(len(weight), -1, x.shape[-1])
+    y = torch.bmm(rows, weight.mT) if bias is None else torch.baddbmm(bias.unsqueeze(1), rows, weight.mT)
+    return y.view(*x.shape[:-1], -1)
+
+
+def look_up(table: Tensor, indices: Tensor) -> Tensor:
+    """Return the rows ``indices`` [batch, context] of ``table`` [rows, width] or [copies, rows, width]."""
+    if table.ndim == 2:
+        return F.embedding(indices, table)
+    copies, rows, width = table.shape
+    offsets = torch.arange(0, copies * rows, rows, device=indices.device).unsqueeze(1)
+    return F.embedding(indices.reshape(copies, -1) + offsets, table.flatten(0, 1)).view(*indices.shape, width)
 
 
 def make_unfused_attention(mask: Tensor) -> Attention:

@@ -11,6 +11,7 @@ from torch import Tensor
 from simdist.compute_types import Checkpointing, count_attended_keys
 from simdist.settings import is_built_in
 from simdist.workloads.activation_memory import measure_footprint
+from simdist.workloads.compilation import select_kernel
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_blocks import Params, PositionTables, cross_entropy, select_params
@@ -38,6 +39,7 @@ class BaseDecoderTask(Task):
     #: The sliding window: the maximum number of keys that a query attends to, or None for no limit.
     _window: int | None = None
     draws_initial = True
+    _compiles_loss = False
 
     def __init__(
         self,
@@ -119,7 +121,8 @@ class BaseDecoderTask(Task):
     def _run_block(self, prefix: str, params: Params, x: Tensor, batch: tuple[Tensor]) -> Tensor:
         if x.dtype not in self._tables:
             self._tables[x.dtype] = self._make_tables(x.dtype, self._device)
-        return self._apply_block(self._tables[x.dtype], select_params(params, prefix), x)
+        apply_block = select_kernel(type(self)._apply_block, self._is_compiling)
+        return apply_block(self, self._tables[x.dtype], select_params(params, prefix), x)
 
     def _run_head(self, params: Params, x: Tensor, batch: tuple[Tensor]) -> Tensor:
         return cross_entropy(self._read_out(params, x), batch[0][:, 1:], self.output_dtype)

@@ -33,6 +33,7 @@ from simdist.program.weight_layout import Role as Role
 from simdist.program.weight_layout import WeightLayout, is_stack
 from simdist.settings import Settings
 from simdist.settings.registry import Registry
+from simdist.workloads.compilation import configure_compiler, select_kernel
 from simdist.workloads.expert_split import ExpertSplit
 from simdist.workloads.paging import Pager, make_placeholder
 from simdist.workloads.residual_stream import ResidualStream
@@ -206,6 +207,9 @@ class Task(ABC):
     joins: bool = False
     vectorises: bool = False
     audited: bool = False
+    _is_compiling = False
+    #: Whether :meth:`loss` is compiled whole. A model with repeated blocks compiles one block, which is quicker.
+    _compiles_loss = True
     skips: bool = False
     output_dtype: torch.dtype | None = None
     widens_loss: bool = False
@@ -342,7 +346,19 @@ class Task(ABC):
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the training loss of a micro-batch and the updated buffers, without modifying the arguments."""
         with self._widen_losses():
+            if self._is_compiling and self._compiles_loss:
+                return select_kernel(type(self).loss, True)(self, params, micro.data), buffers
             return self.loss(params, micro.data), buffers
+
+    @contextmanager
+    def compiling(self) -> Iterator[None]:
+        """Run the training passes inside this context with ``torch.compile``."""
+        self._is_compiling = True
+        try:
+            with configure_compiler():
+                yield
+        finally:
+            self._is_compiling = False
 
     def _widen_losses(self) -> AbstractContextManager[None]:
         return widen_losses() if self.widens_loss else nullcontext()

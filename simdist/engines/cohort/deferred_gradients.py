@@ -4,7 +4,8 @@ A mean over N workers needs one accumulator, not N gradients. :class:`DeferredGr
 collective requests a sum over some axis, and then makes one pass over the workers in chunks of bounded size:
 
 * If batches can be concatenated, the codec is lossless and a process group's ranks have identical parameters, backward
-passes over the concatenated batches give the sum of the gradients directly.
+passes over the concatenated batches give the sum of the gradients directly. If the sums over shards are then only
+averaged over replicas with identical parameters, every replica gets that average at once.
 * Otherwise per-worker gradients are computed one chunk at a time. Each is encoded and decoded separately, as it would
 be when sent, and the chunk is added to the tree of partial sums.
 
@@ -14,7 +15,7 @@ The same pass also sums every other gradient buffer that the program has declare
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -22,7 +23,8 @@ import torch
 from torch import Tensor
 
 from simdist.engines.codec_costs import PayloadSize
-from simdist.engines.cohort.gradients import ChunkSizer, GradientChunk, WorkerGradients
+from simdist.engines.cohort.chunk_sizes import ChunkSizer
+from simdist.engines.cohort.gradients import GradientChunk, WorkerGradients
 from simdist.engines.collective_ops import TreeSum
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.program import MeshShape
@@ -33,6 +35,8 @@ from simdist.program.worker import PackFn, UsageHint
 SumRequest: TypeAlias = "Reduce | ReduceScatter"
 #: Returns the :class:`RequestCodec` for a request in the current step.
 CoderFor: TypeAlias = Callable[[Any], RequestCodec]
+_Served: TypeAlias = "dict[DeferredValue, RequestCodec]"
+_Sums: TypeAlias = "dict[DeferredValue, tuple[Tensor, PayloadSize]]"
 
 
 @dataclass(eq=False)
@@ -102,6 +106,8 @@ class DeferredGradients:
     ) -> None:
         self.mesh = mesh
         self._work = WorkerGradients(mesh, objective, params, buffers, sizes)
+        self._sizes = sizes
+        self._averages: Sequence[Reduce] = ()
         self._has_buffers = bool(buffers)
         self._places = places or dict.fromkeys(("replicas", "shards", "workers"), 0)
         # Weak references, so that values whose handles were dropped are neither computed nor stored.
@@ -113,6 +119,9 @@ class DeferredGradients:
     def packed(self, pack: PackFn, use: UsageHint = None) -> DeferredValue:
         """Return a lazy ``pack(gradients)``. ``pack`` must be linear and address dimensions by negative indices."""
         return self._register(pack, use)
+
+    def expect_averages(self, requests: Sequence[Reduce]) -> None:
+        self._averages = requests
 
     def loss(self) -> DeferredValue:
         return self._register(None, None)
@@ -164,9 +173,9 @@ class DeferredGradients:
                     continue
                 if other_coder.request.axis.name == request.axis.name and _key(other_coder) not in other.sums:
                     served.setdefault(other, other_coder)
-            self._pass_over(
-                request.axis.name, served, [h for h in self._live_handles() if h.use == "own" and h.own is None]
-            )
+            whole = [h for h in self._live_handles() if h.use == "own" and h.own is None]
+            is_averaged = bool(self._averages) and self._are_lossless(map(coder_for, self._averages))
+            self._pass_over(request.axis.name, served, whole, is_averaged)
         return handle.sums[key]
 
     def materialize(self, handle: DeferredValue) -> Tensor:
@@ -180,27 +189,59 @@ class DeferredGradients:
         assert handle.own is not None
         return handle.own
 
-    def _pass_over(self, axis: str, served: dict[DeferredValue, RequestCodec], whole: list[DeferredValue]) -> None:
-        """Compute all gradients once, summing the ``served`` values over ``axis`` and keeping ``whole`` unsummed."""
+    def _are_lossless(self, coders: Iterable[RequestCodec]) -> bool:
+        return all(coder.codec is None or coder.codec.lossless(self.dtype) for coder in coders)
+
+    def _pass_over(self, axis: str, served: _Served, whole: list[DeferredValue], is_averaged: bool = False) -> None:
+        """Compute all gradients once, summing the ``served`` values over ``axis`` and keeping ``whole`` unsummed.
+
+        ``is_averaged`` says that the replicas' sums over shards enter nothing but their exact mean.
+        """
         self._started = True
         groups = list(dict.fromkeys(self.mesh.group(axis, worker) for worker in range(self.mesh.workers)))
-        lossless = all(coder.codec is None or coder.codec.lossless(self._work.dtype) for coder in served.values())
-        joined = self._work.objective.joins and lossless and not whole and self._work.params_identical(axis)
+        may_join = self._work.objective.joins and not whole and self._are_lossless(served.values())
+        while True:
+            try:
+                if may_join and is_averaged and axis == "shards" and self._work.params_identical("workers"):
+                    sums = self._sum_joined([range(self.mesh.workers)], served, 1 / self.mesh.replicas)
+                elif may_join and self._work.params_identical(axis):
+                    sums = self._sum_joined(groups, served)
+                else:
+                    sums = self._sum_separately(axis, groups, served, whole)
+                break
+            except torch.OutOfMemoryError:
+                # Other processes may have taken memory since it was measured. A pass has no effect but its result.
+                if not self._sizes.shrink():
+                    raise
+        for handle, coder in served.items():
+            total, sent = sums.pop(handle)
+            handle.sums[_key(coder)] = total.unsqueeze(0 if axis == "replicas" else 1), sent
+
+    def _sum_joined(self, groups: Sequence[Sequence[int]], served: _Served, weight: float = 1.0) -> _Sums:
+        """Return each value's sums ``[groups, ...]`` times ``weight``, from passes over concatenated batches."""
+        losses = []
+        totals: dict[DeferredValue, Tensor] = {}
+        done = 0
+        for chunk in self._work.iter_sums(groups, weight):
+            losses.append(chunk.losses.sum(0))
+            for handle in served:
+                _store_sums(totals, handle, done, len(groups), handle.for_chunk(chunk))
+            done += len(chunk.losses)
+            del chunk  # the next pass needs the memory
+        self._mean_loss = torch.stack(losses).sum(0) / (weight * self.mesh.workers)
+        return {h: (totals[h], coder.contribution(totals[h][0], GroupRanks([0]))[1]) for h, coder in served.items()}
+
+    def _sum_separately(
+        self, axis: str, groups: Sequence[Sequence[int]], served: _Served, whole: list[DeferredValue]
+    ) -> _Sums:
+        """Return each value's sums ``[groups, ...]`` of the workers' encoded values, and store those of ``whole``."""
         losses = []
         totals: dict[DeferredValue, Tensor] = {}
         sent: dict[DeferredValue, PayloadSize] = {}
         for group_index, group in enumerate(groups):
-            if joined:
-                chunk = self._work.compute_summed(group)
-                losses.append(chunk.losses)
-                for handle, coder in served.items():
-                    value = handle.for_chunk(chunk)
-                    _store_sum(totals, handle, group_index, len(groups), value)
-                    _, sent[handle] = coder.contribution(value, GroupRanks([0]))
-                continue
             trees = {handle: TreeSum(len(group)) for handle in served}
             offset = 0
-            for chunk in self._work.iter_per_worker(group):
+            for chunk in self._work.iter_sums([(worker,) for worker in group]):
                 losses.append(chunk.losses.sum(0))
                 positions = range(offset, offset + len(chunk.losses))
                 for handle, coder in served.items():
@@ -211,10 +252,9 @@ class DeferredGradients:
                     self._store_per_worker(handle, [group[i] for i in positions], handle.for_chunk(chunk))
                 offset = positions.stop
             for handle, tree in trees.items():
-                _store_sum(totals, handle, group_index, len(groups), tree.total())
+                _store_sums(totals, handle, group_index, len(groups), tree.total().unsqueeze(0))
         self._mean_loss = torch.stack(losses).sum(0) / self.mesh.workers
-        for handle, coder in served.items():
-            handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(0 if axis == "replicas" else 1), sent[handle]
+        return {handle: (totals[handle], sent[handle]) for handle in served}
 
     def _store_per_worker(self, handle: DeferredValue, workers: list[int], values: Tensor) -> None:
         grid = (self.mesh.replicas, self.mesh.shards)
@@ -223,19 +263,21 @@ class DeferredGradients:
             return
         if handle.own is None:
             handle.own = values.new_empty((*grid, *values.shape[1:]))
-        handle.own.flatten(0, 1)[workers] = values
+        # Indexing with a list would copy it to the device, and wait for that.
+        stride = workers[1] - workers[0] if len(workers) > 1 else 1
+        handle.own.flatten(0, 1)[workers[0] : workers[-1] + 1 : stride] = values
 
 
-def _store_sum(
-    totals: dict[DeferredValue, Tensor], handle: DeferredValue, number: int, groups: int, total: Tensor
+def _store_sums(
+    totals: dict[DeferredValue, Tensor], handle: DeferredValue, first: int, groups: int, sums: Tensor
 ) -> None:
-    """Store a process group's sum at index ``number`` of a preallocated tensor, avoiding a large concatenation."""
-    if groups == 1:
-        totals[handle] = total.unsqueeze(0)
+    """Store some process groups' sums in a preallocated tensor from index ``first``, avoiding a large concatenation."""
+    if len(sums) == groups:
+        totals[handle] = sums
         return
     if handle not in totals:
-        totals[handle] = total.new_empty((groups, *total.shape))
-    totals[handle][number] = total
+        totals[handle] = sums.new_empty((groups, *sums.shape[1:]))
+    totals[handle][first : first + len(sums)] = sums
 
 
 def _key(coder: RequestCodec) -> tuple[Any, ...]:

@@ -2,29 +2,28 @@
 
 * If batches can be concatenated (:attr:`Objective.joins`) and only the sum is needed, workers with identical parameters
 share one ordinary backward pass over their concatenated batches, a chunk of workers at a time.
-* Per-worker gradients take one backward pass each, as on the ``inline`` engine. If the objective is vectorizable and a
-pass is small enough for overhead to dominate, ``torch.func.vmap`` computes a chunk of workers at once. An objective
-can replace ``vmap`` with its own :attr:`Objective.stacked_loss`, which then serves chunks of any size.
-
-Chunk sizes follow from the activation memory of one worker's forward pass, which is measured once.
+* Separate gradients, of single workers or of such groups, take one backward pass each, as on the ``inline`` engine. If
+the objective is vectorizable and several passes fit the memory budget, ``torch.func.vmap`` computes them at once. An
+objective can replace ``vmap`` with its own :attr:`Objective.stacked_loss`, which then also serves a single worker.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from contextlib import nullcontext
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_map
 
-from simdist.engines.cohort.chunked_collective_inputs import scale_budget
+from simdist.engines.cohort.chunk_sizes import ChunkSizer, count_examples, may_split
 from simdist.engines.forward_backward import (
     accumulate_gradient,
     append_usage_flags,
     compute_gradients,
     fill_missing_gradients,
-    make_autograd_leaves,
     run_micro_batch,
     scale_for_accumulation,
     sum_losses,
@@ -33,70 +32,10 @@ from simdist.engines.forward_backward import (
 from simdist.errors import RunError
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, Objective, Params
-from simdist.program.saved_tensors import hook_saved_tensors
-
-#: Activation budget in bytes for one concatenated backward pass. Matmuls reach full speed well below it.
-CONCAT_BYTES = 128 * 2**20
-#: Memory budget in bytes for one vmap chunk. For a 1M-parameter decoder with 128 tokens per worker, vmap over 8 workers
-#: took 0.91 times as long as separate passes. With 1,024 tokens it was at least 1/7 slower at every chunk size.
-VMAP_BYTES = 128 * 2**20
-
-
-class ChunkSizer:
-    """The policy for how many workers' gradients are computed at a time.
-
-    Args:
-        chunk: A fixed number of workers, or None to derive it from a memory budget.
-    """
-
-    def __init__(self, chunk: int | None = None) -> None:
-        self.chunk = chunk
-        self._kept: dict[tuple[Any, ...], int] = {}
-
-    def activation_bytes(self, objective: Objective, params: Params, micro: MicroBatch) -> int:
-        """Return the bytes that a forward pass saves for backward, excluding parameters.
-
-        The result is cached by batch shapes and dtypes, which are the same for all workers.
-        """
-        signature = tuple((x.shape, x.dtype) for x in tree_leaves(micro.data) if isinstance(x, Tensor))
-        if signature not in self._kept:
-            leaves = make_autograd_leaves(objective, params)
-            param_storages = {x.untyped_storage().data_ptr() for x in leaves.values()}
-            saved: dict[int, int] = {}
-            # A batch may be a view of the whole dataset, which is in memory anyway.
-            batch = [(x, x.untyped_storage()) for x in tree_leaves(micro.data) if _is_dense(x)]
-            slices = {storage.data_ptr(): x.nbytes for x, storage in batch if storage.nbytes() > 4 * x.nbytes}
-
-            def note(x: Tensor) -> Tensor:
-                storage = x.untyped_storage()
-                if storage.data_ptr() not in param_storages:
-                    saved[storage.data_ptr()] = slices.get(storage.data_ptr(), storage.nbytes())
-                return x
-
-            # Keep the loss alive until counting is done, so that no storage address is reused.
-            with objective.around(micro.draw), hook_saved_tensors(note):
-                value = objective.run(leaves, {}, micro)
-            self._kept[signature] = sum(saved.values())
-            del value
-        return self._kept[signature]
-
-    def concat_chunk_size(self, kept: int, params: Params) -> int:
-        """Return how many workers' batches to concatenate, given one worker's activation bytes (``kept``)."""
-        return self.chunk or max(1, scale_budget(CONCAT_BYTES, next(iter(params.values()))) // max(1, kept))
-
-    def vmap_chunk_size(self, kept: int, params: Params) -> int:
-        """Return how many workers to ``vmap`` at once (1: no ``vmap``), given each one's activation bytes ``kept``."""
-        size = sum(x.numel() * x.element_size() for x in params.values())
-        # Three copies: the gradients, their packed buffer and the encoder's output.
-        return self.chunk or max(1, scale_budget(VMAP_BYTES, next(iter(params.values()))) // (kept + 3 * size))
-
-
-def _is_dense(x: object) -> bool:
-    return isinstance(x, Tensor) and x.layout == torch.strided
 
 
 class GradientChunk(NamedTuple):
-    """Gradients and losses for a chunk of workers: either per worker, ``[workers, ...]``, or summed over the chunk."""
+    """The gradients ``[groups, ...]`` and losses ``[groups]`` of some groups of workers, summed over each group."""
 
     gradients: Params
     losses: Tensor
@@ -135,39 +74,62 @@ class WorkerGradients:
             for x in self._params.values()
         )
 
-    def compute_summed(self, workers: Sequence[int]) -> GradientChunk:
-        """Return the summed gradients and loss of workers with identical parameters, by concatenating batches."""
+    def iter_sums(self, groups: Sequence[Sequence[int]], weight: float = 1.0) -> Iterator[GradientChunk]:
+        """Yield the sums over equally large ``groups`` of workers in order, a chunk of groups at a time.
+
+        The members of a group must have identical parameters and batches that can be concatenated. ``weight`` scales
+        the sum of a single such group.
+        """
+        members = len(groups[0])
+        step, fitting = 1, 1.0
+        if self.objective.vectorises or members > 1 or self.objective.splits:
+            params = self._at_worker(self._params, groups[0][0])
+            kept = self._kept(groups[0][0], params)
+            fitting = self._sizes.concat_chunk_size(kept, params)
+            fitting = fitting if may_split(self.objective, params) else max(1, fitting)
+            step = self._sizes.vmap_chunk_size(kept, params, members) if self.objective.vectorises else 1
+        for first in range(0, len(groups), step):
+            chunk = groups[first : first + step]
+            if len(chunk) == 1 and (members > 1 or fitting < 1):
+                yield self._concatenated(chunk[0], fitting, weight)
+            elif len(chunk) > 1 or self.objective.stacked_loss is not None:
+                yield self._vectorized(chunk)
+            else:
+                yield self._single(chunk[0][0])
+
+    def _concatenated(self, workers: Sequence[int], fitting: float, weight: float) -> GradientChunk:
+        """Sum the gradients of ``workers`` in ordinary passes, each over the batches of at most ``fitting`` workers."""
         assert self.objective.joins
         assert not self._buffers, "batches cannot be concatenated if the model updates buffers"
         params = self._at_worker(self._params, workers[0])
         total: Params = {}
         losses = []
-        step = self._sizes.concat_chunk_size(self._kept(workers[0], params), params)
-        for first in range(0, len(workers), step):
-            members = workers[first : first + step]
-            for micro_index, micro in enumerate(self._joined_batches(members)):
-                if self.objective.verify_joins:
-                    self._verify_joined_loss(params, members, micro_index, micro)
-                # Each worker's loss is a mean over its examples, and all workers have equal batch sizes.
-                result = run_micro_batch(self.objective, params, {}, micro, len(members))
-                losses.append(upcast_loss(result.loss))
-                for name, grad in result.gradients.items():
-                    accumulate_gradient(total, name, grad, self.objective)
-        return GradientChunk(
-            fill_missing_gradients(total, self.objective, params),
-            append_usage_flags(sum_losses(losses), total, self.objective),
-        )
+        for micro, share in self._iter_passes(workers, params, fitting):
+            # Each worker's loss is a mean over its examples, and all workers have equal batch sizes.
+            loss, gradients, _ = run_micro_batch(self.objective, params, {}, micro, share * weight)
+            losses.append(upcast_loss(loss))
+            for name in list(gradients):
+                accumulate_gradient(total, name, gradients.pop(name), self.objective)
+        loss = append_usage_flags(sum_losses(losses), total, self.objective)
+        total = fill_missing_gradients(total, self.objective, params)
+        return GradientChunk({name: x.unsqueeze(0) for name, x in total.items()}, loss.unsqueeze(0))
 
-    def iter_per_worker(self, workers: Sequence[int]) -> Iterator[GradientChunk]:
-        """Yield per-worker gradients in order, one chunk at a time."""
-        step = 1
-        if self.objective.vectorises:
-            params = self._at_worker(self._params, workers[0])
-            step = self._sizes.vmap_chunk_size(self._kept(workers[0], params), params)
+    def _iter_passes(
+        self, workers: Sequence[int], params: Params, fitting: float
+    ) -> Iterator[tuple[MicroBatch, float]]:
+        """Yield the batch of each pass, and the number of workers' micro-batches that it holds."""
+        step = _even_out(len(workers), fitting)
         for first in range(0, len(workers), step):
             members = workers[first : first + step]
-            vectorize = len(members) > 1 or self.objective.stacked_loss is not None
-            yield self._vectorized(members) if vectorize else self._single(members[0])
+            for number, micro in enumerate(self._joined_batches(members)):
+                if self.objective.verify_joins:
+                    self._verify_joined_loss(params, members, number, micro)
+                if fitting >= 1:
+                    yield micro, len(members)
+                    continue
+                examples = count_examples(micro)
+                for part in zip(*(x.split(_even_out(examples, fitting * examples)) for x in micro.data), strict=True):
+                    yield micro._replace(data=part), len(part[0]) / examples
 
     def _single(self, worker: int) -> GradientChunk:
         params, buffers = (self._at_worker(values, worker) for values in (self._params, self._buffers))
@@ -176,18 +138,19 @@ class WorkerGradients:
         gradients = {name: x.unsqueeze(0) for name, x in result.gradients.items()}
         return GradientChunk(gradients, result.loss.unsqueeze(0))
 
-    def _vectorized(self, workers: Sequence[int]) -> GradientChunk:
-        """Run one vectorized forward pass per micro-batch, and differentiate the sum of the workers' losses.
+    def _vectorized(self, groups: Sequence[Sequence[int]]) -> GradientChunk:
+        """Run one vectorized forward pass per micro-batch, and differentiate the sum of the groups' losses.
 
-        Every worker has its own slice of each autograd leaf, so the gradient of the sum holds the per-worker gradients.
+        Every group has its own slice of each autograd leaf, so the gradient of the sum holds the separate gradients.
         ``torch.func.grad`` would take half as long again, because it also records the graph of its backward pass.
         """
         stacked_loss = self.objective.stacked_loss
+        workers = [group[0] for group in groups]
         params: Params = {}
         dims: dict[str, int | None] = dict.fromkeys(self._params, 0)
         for name, x in self._params.items():
             trainable = self.objective.requires_grad(name)
-            if workers == range(self._mesh.workers) and x.shape[0] * x.shape[1] == len(workers):
+            if x.shape[0] * x.shape[1] == len(workers) and self._are_in_order(x, workers):
                 value = x.flatten(0, 1).contiguous()
             elif x.shape[0] * x.shape[1] > 1:
                 value = torch.stack([self._at(x, worker) for worker in workers])
@@ -198,7 +161,7 @@ class WorkerGradients:
                 dims[name] = None
             params[name] = value.detach().requires_grad_(trainable)
         leaves = {name: x for name, x in params.items() if x.requires_grad}
-        batches = [self.objective.batches(worker) for worker in workers]
+        batches = [self.objective.batches(worker) for group in groups for worker in group]
 
         def loss(params: Params, data: tuple[Tensor, ...]) -> Tensor:
             # Vectorized passes use no random numbers, so any worker's RNG key works.
@@ -208,8 +171,11 @@ class WorkerGradients:
         total: Params = {}
         losses = []
         for micros in zip(*batches, strict=True):
-            data = tuple(torch.stack(parts) for parts in zip(*(micro.data for micro in micros), strict=True))
-            values = scale_for_accumulation(compute_losses(params, data), self.objective)
+            columns = zip(*(micro.data for micro in micros), strict=True)
+            data = tuple(torch.cat(parts).unflatten(0, (len(groups), -1)) for parts in columns)
+            with self.objective.compiling() if stacked_loss else nullcontext():
+                values = scale_for_accumulation(compute_losses(params, data), self.objective)
+            values = values * len(groups[0]) if len(groups[0]) > 1 else values
             losses.append(upcast_loss(values))
             gradients = torch.autograd.grad(values.sum(), list(leaves.values()), allow_unused=True)
             for name, grad in zip(leaves, gradients, strict=True):
@@ -256,5 +222,23 @@ class WorkerGradients:
         return {name: self._at(x, worker) for name, x in values.items()}
 
     def _at(self, x: Tensor, worker: int) -> Tensor:
-        r, f = divmod(worker, self._mesh.shards)
-        return x[r if x.shape[0] > 1 else 0, f if x.shape[1] > 1 else 0]
+        if x.shape[0] == x.shape[1] == 1:
+            return x.view(x.shape[2:])
+        return x[self._locate(x, worker)]
+
+    def _locate(self, x: Tensor, worker: int) -> tuple[int, int]:
+        replica, shard = divmod(worker, self._mesh.shards)
+        return replica if x.shape[0] > 1 else 0, shard if x.shape[1] > 1 else 0
+
+    def _are_in_order(self, x: Tensor, workers: Sequence[int]) -> bool:
+        """Return whether entry i of the flattened worker axes of ``x`` belongs to ``workers[i]``."""
+        return all(self._locate(x, worker) == divmod(i, x.shape[1]) for i, worker in enumerate(workers))
+
+
+def _even_out(count: int, limit: float) -> int:
+    """Return the size of nearly equal parts of ``count`` items, as few as possible with at most ``limit`` items each.
+
+    >>> _even_out(8, 7.5), _even_out(7, 3), _even_out(8, 0.2)
+    (4, 3, 1)
+    """
+    return math.ceil(count / math.ceil(count / max(1, int(limit))))

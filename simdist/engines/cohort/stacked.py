@@ -19,9 +19,9 @@ from simdist.codecs import payload_bytes
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.cohort.chunk_sizes import ChunkSizer
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
-from simdist.engines.cohort.gradients import ChunkSizer
 from simdist.engines.collective_ops import stacked_all_to_all, stacked_chunks, stacked_gather, stacked_sum
 from simdist.engines.forward_backward import evaluate_batches
 from simdist.engines.lockstep import Resolver, resolve_wave

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from simdist.engines.cohort.chunk_sizes import ChunkSizer
 from simdist.engines.cohort.deferred_gradients import DeferredGradients
-from simdist.engines.cohort.gradients import ChunkSizer, WorkerGradients
+from simdist.engines.cohort.gradients import WorkerGradients
 from simdist.engines.cohort.stacked import StackedOps, make_cohort_worker
 from simdist.engines.forward_backward import BackwardResult
 from simdist.program import MeshShape
@@ -67,7 +68,7 @@ class GradientBatcher:
         params = {name: torch.stack([call.params[name] for call in calls]).unsqueeze(1) for name in first.params}
         objective = replace(first.objective, batches=batches.__getitem__)
         work = WorkerGradients(MeshShape(len(chunk), 1), objective, params, {}, ChunkSizer(len(chunk)))
-        ((gradients, losses),) = work.iter_per_worker(range(len(chunk)))
+        ((gradients, losses),) = work.iter_sums([(row,) for row in range(len(chunk))])
         return [
             (worker, BackwardResult({name: x[row] for name, x in gradients.items()}, losses[row], {}))
             for row, worker in enumerate(workers)

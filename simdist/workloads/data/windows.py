@@ -118,4 +118,7 @@ class WindowSampler(IndexSampler):
         return self._to_tensor(tokens.take(starts[:, None] + np.arange(self.window)))
 
     def _to_tensor(self, windows: Tokens) -> Tensor:
-        return torch.from_numpy(windows.astype(np.int64)).to(self._device)
+        tokens = torch.from_numpy(windows.astype(np.int64))
+        if self._device.type == "cuda":  # a copy from pageable memory would wait for all earlier kernels
+            return tokens.pin_memory().to(self._device, non_blocking=True)
+        return tokens.to(self._device)

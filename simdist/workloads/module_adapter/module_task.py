@@ -21,6 +21,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.mapped_tensors import map_to_file, release_mapped_pages
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
+from simdist.workloads.compilation import compile_layers
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.fused_kernel_memory import is_loss_fused
 from simdist.workloads.label_counts import LabelCounter, shifts_labels
@@ -330,6 +331,13 @@ class ModuleTask(Task):
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
         with seed_global_rngs(key, watched=watched) as drawing, support_meta_device(self._device), self._widen_losses():
             yield drawing
+
+    @contextmanager
+    def compiling(self) -> Iterator[None]:
+        layers = [*map(self.module.get_submodule, list_unit_names(self.stretches or ()))] or [self.module]
+        function = self._loss_caller.function
+        with super().compiling(), compile_layers([*layers, function] if isinstance(function, nn.Module) else layers):
+            yield
 
     def trace_dtypes(self, dtype: torch.dtype) -> None:
         # The passes that counted the FLOPs had the run's dtype, and did not widen the output for the loss.

@@ -12,9 +12,9 @@ from torch import Tensor
 
 from simdist.codecs import codec_named
 from simdist.engines.codec_selection import WireCodecs
-from simdist.engines.cohort import gradients as worker_gradients
+from simdist.engines.cohort import chunk_sizes
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
-from simdist.engines.cohort.gradients import ChunkSizer
+from simdist.engines.cohort.chunk_sizes import ChunkSizer
 from simdist.engines.cohort.stacked import make_cohort_worker
 from simdist.engines.engine import LocalEngine
 from simdist.engines.inline import inline_worker
@@ -244,8 +244,8 @@ def test_without_a_chunk_the_engine_bounds_them_by_bytes(monkeypatch: pytest.Mon
         objective(loss, batch), {k: x[0, 0] for k, x in params.items()}, MicroBatch(batch(0), RngKey(0, 1))
     )
     assert 5 * 4 * 8 <= kept <= 4 * 5 * 4 * 8
-    monkeypatch.setattr(worker_gradients, "VMAP_BYTES", 3 * (kept + 3 * 18 * 8))
-    monkeypatch.setattr(worker_gradients, "CONCAT_BYTES", 4 * kept)
+    monkeypatch.setattr(chunk_sizes, "VMAP_BYTES", 3 * (kept + 3 * 18 * 8))
+    monkeypatch.setattr(chunk_sizes, "CONCAT_BYTES", 4 * kept)
     live: list[int] = []
 
     def counted(gradients: Params) -> Tensor:
