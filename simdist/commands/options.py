@@ -172,7 +172,7 @@ CLUSTER = Annotated[
 LINK = Annotated[
     str | None, typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link (one-way latency); also up=RATE.")
 ]
-ENGINE = Annotated[str | None, typer.Option("--engine", metavar="NAME", help="inline, stacked or ray.")]
+ENGINE = Annotated[str | None, typer.Option("--engine", metavar="NAME", help="auto, inline, stacked or ray.")]
 RAY = Annotated[str | None, typer.Option("--ray-address", metavar="ADDR", help="Attach to this Ray cluster.")]
 TRACK = Annotated[
     list[str] | None,

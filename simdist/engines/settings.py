@@ -12,20 +12,24 @@ from simdist.settings import NonNegativeInt, PositiveInt, Settings
 
 
 class EngineSettings(Settings):
-    """Settings for executing the worker programs. Results do not depend on them, except for rounding in ``stacked``.
+    """Settings for executing the worker programs. They change at most the rounding of results.
 
     Attributes:
         name: The engine: ``inline`` (one coroutine per worker, in this process), ``stacked`` (all workers vectorized
             along leading tensor dimensions, in this process) or ``ray`` (Ray actors that each host a block of workers).
+            ``auto`` is ``stacked`` on a GPU or for many small workers, if the run allows it, and otherwise ``inline``.
         actors: Number of Ray actors. Defaults to one per GPU, or per ``threads`` CPUs, of the cluster or of this
             machine, or fewer if stacked blocks would not fit the mesh. It never exceeds the number of workers.
         workers_per_actor: Workers per Ray actor, as an alternative to ``actors``. The last actor may have fewer.
-        block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``.
+        block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``. ``auto``
+            is ``stacked`` on a GPU, if the run allows it and the model need not be streamed.
         device: The device on which the workers' tensors are stored and computed. The driver of a Ray run needs no GPU.
         deterministic: Whether torch may use only deterministic kernels, which a GPU needs for bitwise reproducible
             results. An operator that has none raises an error. It also disables cuDNN's benchmarking and TF32.
-        threads: Torch threads per process. Defaults to one, which gives the same summation order on every machine. If a
-            single stacked cohort has the process to itself, torch's default applies (``OMP_NUM_THREADS`` or all cores).
+        compile: Whether the training passes use ``torch.compile``. Null does so on a GPU, unless the run is short or
+            ``deterministic``.
+        threads: Torch threads per process. Defaults to one, which gives the same summation order on every machine. If
+            ``name`` is given as ``stacked``, torch's default applies (``OMP_NUM_THREADS`` or all cores).
         retries: Number of times that a Ray run restarts from the same checkpoint after losing an actor or node. A new
             checkpoint resets the count. Null means 3.
         ports: TCP port range for connections between Ray actors, such as ``20000-20099``, for clusters with firewalls
@@ -44,12 +48,13 @@ class EngineSettings(Settings):
             Null does so only in a single run whose model comes from your own code, if the driver is able to.
     """
 
-    name: Literal["inline", "stacked", "ray"] = "inline"
+    name: Literal["auto", "inline", "stacked", "ray"] = "auto"
     actors: PositiveInt | None = None
     workers_per_actor: PositiveInt | None = None
-    block: Literal["inline", "stacked"] = "inline"
+    block: Literal["auto", "inline", "stacked"] = "auto"
     device: Literal["cpu", "cuda"] = "cpu"
     deterministic: bool = False
+    compile: bool | None = None
     threads: PositiveInt | None = None
     retries: NonNegativeInt | None = None
     ports: str | None = None
@@ -82,7 +87,7 @@ class EngineSettings(Settings):
         for key in ("actors", "workers_per_actor", "retries", "ports", "transport"):
             if (value := getattr(self, key)) is not None:
                 raise ValueError(f"got {key} {value} with engine {self.name!r}; expected it only with name 'ray'")
-        if self.block != "inline":
+        if self.block == "stacked":
             raise ValueError(
                 f"got block {self.block!r} with engine {self.name!r}; expected it only with name 'ray' "
                 f"(for one stacked cohort in this process write name 'stacked')"

@@ -313,11 +313,12 @@ class Job:
     def whole_stacks(self) -> WholeStacks | None:
         """The parameters in stacks, or None if a step's transfers vary or need more than plain means of gradients."""
         task = self.task
-        reduces_plainly = not (self.attack or self.compressions.replicas or self.compressions.shards)
+        compresses = any(self.compressions.on(axis) and self.mesh.size(axis) > 1 for axis in ("replicas", "shards"))
         is_deferred = self.defers_replica_sync or self.clips_before_averaging
         changes_params = not task.buffers().keys().isdisjoint(self._layout.pieces)
         varies = self.transforms or task.scale_costs or changes_params or self._layout.frozen_names
-        return WholeStacks(self._layout, self.precision) if reduces_plainly and not (is_deferred or varies) else None
+        is_plain = not (self.attack or compresses or is_deferred or varies)
+        return WholeStacks(self._layout, self.precision) if is_plain else None
 
     def _select_gradient_sync(self) -> GradientSync | None:
         if self.compressions.whole or self.clips_before_averaging:

@@ -204,6 +204,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         reduces_in=torch_dtype(scenario.reduces_in),
         weight_decay_groups=scenario.weight_decay_groups,
         swa=scenario.evaluation.swa,
+        compiles=bool(scenario.engine.compile),
         micro_batch=batch if isinstance(batch, int) else task.samples_per_step,
     )
     check_combinations(scenario, job)

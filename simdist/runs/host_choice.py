@@ -9,6 +9,7 @@ from simdist.errors import InputError, trap_exit
 from simdist.machine.limits import machine_memory
 from simdist.machine.terminal import print_notice
 from simdist.ray.cluster import is_in_task, normalize_address
+from simdist.runs.engine_choice import choose_engine, set_engine
 from simdist.runs.job_host import JobHost, LocalJobHost
 from simdist.runs.preparation import prepare_run
 from simdist.runs.timing_builders import build_step_simulator
@@ -38,14 +39,19 @@ def open_job(scenario: Scenario, ray_address: str | None) -> Iterator[tuple[JobH
         simulator = build_step_simulator(scenario)
     with closing(RemoteJobHost(scenario, address)) as remote:
         remote.open()
+        scenario = set_engine(scenario, remote.call(choose_engine))
         if (own := _build_for_comparison(scenario, remote)) is not None:
             remote.close()
+        else:
+            remote.adopt_engine(scenario)
         yield own or (remote, simulator)
 
 
 def _build_here(scenario: Scenario) -> tuple[JobHost, StepSimulator]:
     job, simulator = prepare_run(scenario)
-    return LocalJobHost(scenario, job), simulator
+    host = LocalJobHost(scenario, job)
+    host.adopt_engine(set_engine(scenario, choose_engine(scenario, job)))
+    return host, simulator
 
 
 def _build_for_comparison(scenario: Scenario, remote: JobHost) -> tuple[JobHost, StepSimulator] | None:

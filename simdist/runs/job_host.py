@@ -124,6 +124,12 @@ class LocalJobHost(JobHost):
     def call(self, function: Callable[Concatenate[Scenario, Job, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         return function(self.scenario, self.job, *args, **kwargs)
 
+    def adopt_engine(self, scenario: Scenario) -> None:
+        """Replace the scenario by one that has the automatic settings of ``engine`` resolved."""
+        self.scenario = scenario
+        if scenario.engine.compile:
+            self.job = replace(self.job, compiles=True)
+
     def pad_stacks(self) -> None:
         self.job = replace(self.job, pads_stacks=True)
         self.outline = replace(self.outline, pads_stacks=True)

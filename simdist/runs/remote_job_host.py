@@ -13,6 +13,7 @@ from torch import Tensor
 from simdist.engines.checkpoint_state import SerializedBlock
 from simdist.engines.engine import Engine, peak_rss_bytes
 from simdist.engines.event.engine import EventEngine
+from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
 from simdist.program.mapped_tensors import is_mapped, keep_releasing_pages, map_to_file
 from simdist.ray.engine import ActorEngine, ActorSetup, add_parameters
@@ -75,6 +76,9 @@ class _NodeJob:
     def pad_stacks(self) -> None:
         self.host.pad_stacks()
 
+    def adopt_engine(self, engine: EngineSettings) -> None:
+        self.host.adopt_engine(self.host.scenario.model_copy(update={"engine": engine}))
+
     def drop_model(self) -> None:
         self.model = LocalFinalModel(self.host.job.task, {})
 
@@ -135,6 +139,13 @@ class RemoteJobHost(JobHost):
 
     def measure_remote_memory(self) -> int:
         return self._node.call(lambda job: peak_rss_bytes())
+
+    def adopt_engine(self, scenario: Scenario) -> None:
+        """Replace the scenario by one that has the automatic settings of ``engine`` resolved."""
+        self.scenario = scenario
+        self._node.call(_NodeJob.adopt_engine, scenario.engine)
+        self._inputs = replace(self._inputs, config=DriverInputs.for_cluster(scenario).config)
+        self._node.make = partial(_NodeJob, self._inputs)
 
     def pad_stacks(self) -> None:
         self._node.call(_NodeJob.pad_stacks)

@@ -1,4 +1,4 @@
-"""Conversion of a checkpoint's worker states for a run that resumes on another mesh."""
+"""Conversion of a checkpoint's worker states for a run that resumes on another mesh or engine."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ConvertedStates:
 
 def needs_conversion(scenario: Scenario, job: Job, checkpoint: Checkpoint) -> bool:
     """Return whether :func:`convert_states` changes the states. This reads none of them."""
-    return checkpoint.needs_restacking or needs_resharding(checkpoint, job)
+    return checkpoint.needs_restacking or needs_resharding(checkpoint, job) or _may_regroup(scenario, checkpoint)
 
 
 def convert_states(scenario: Scenario, job: Job, checkpoint: Checkpoint, engine: StateSource) -> ConvertedStates:
@@ -49,7 +49,10 @@ def convert_states(scenario: Scenario, job: Job, checkpoint: Checkpoint, engine:
         InputError: if the states do not fit the model, or have no equivalent on the new mesh.
     """
     if not needs_resharding(checkpoint, job):
-        return ConvertedStates(*upgrade_states(checkpoint, engine, job))
+        if not _may_regroup(scenario, checkpoint):
+            return ConvertedStates(*upgrade_states(checkpoint, engine, job))
+        upgraded, format_notes = upgrade_on_saved_mesh(checkpoint, scenario, job)
+        return ConvertedStates(_regroup(upgraded, engine, job.mesh), format_notes)
     upgraded, format_notes = upgrade_on_saved_mesh(checkpoint, scenario, job)
     parts, mesh_notes = reshard_checkpoint(upgraded, engine, scenario.schedule, job)
     return ConvertedStates(parts, format_notes, mesh_notes)
@@ -100,6 +103,26 @@ def reshard_checkpoint(
         ) from error
     workers = [state for replica in states for state in replica]
     return [_fill_block(block, workers, job.mesh) for block in blocks], list(dict.fromkeys(notes))
+
+
+def _may_regroup(scenario: Scenario, checkpoint: Checkpoint) -> bool:
+    """Return whether the settings may stack other groups of workers than those that wrote ``checkpoint``."""
+    saved, now = checkpoint.scenario["engine"], scenario.engine.model_dump()
+    is_stacked = any("stacked" in (engine["name"], engine.get("block")) for engine in (saved, now))
+    return is_stacked and any(saved.get(key) != now[key] for key in ("name", "block", "actors", "workers_per_actor"))
+
+
+def _regroup(checkpoint: Checkpoint, engine: StateSource, mesh: MeshShape) -> Sequence[SerializedBlock]:
+    """Return the unchanged states of all workers, in the groups and the form that ``engine`` has."""
+    saved = [SavedBlock.from_bytes(data) for _, data in checkpoint.blocks]
+    blocks = [SavedBlock.from_bytes(data) for _, data in engine.save()]
+    workers = [state for replica in _split_blocks(saved, mesh) for state in replica]
+    kept = {(block.form, block.workers): data for block, (_, data) in zip(saved, checkpoint.blocks, strict=True)}
+    parts = []
+    for block in blocks:
+        data = kept.get((block.form, block.workers))
+        parts.append(_fill_block(block, workers, mesh) if data is None else SerializedBlock(block.workers, data))
+    return parts
 
 
 def _build_saved_job(checkpoint: Checkpoint, job: Job) -> Job:

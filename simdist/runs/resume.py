@@ -14,6 +14,7 @@ from simdist.machine.signals import handle_signals
 from simdist.machine.terminal import print_notice
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
+from simdist.runs.engine_choice import recall_engine, set_engine
 from simdist.runs.host_choice import open_job
 from simdist.runs.job_host import JobHost
 from simdist.runs.observers import RunObserver
@@ -156,6 +157,7 @@ def resume_locked(
         raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
     scenario = restore_model(scenario, folder)
     environment = read_json(folder / "environment.json", Environment)
+    scenario = set_engine(scenario, recall_engine(scenario, read_yaml(folder / "scenario.yaml").get("engine") or {}))
     scenario = _keep_lockstep(keep_shard_count(scenario, environment), folder)
     with ExitStack() as resources:
         with show_loading(progress is True):

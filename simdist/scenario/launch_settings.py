@@ -168,6 +168,8 @@ class LaunchSettings(Conditions):
             )
         self.engine.check_actor_count(self.workers, f"{self.workers} workers")
         engine: dict[str, Any] = self.engine.model_dump(exclude_defaults=True, exclude=_ENGINE_KEYS)
+        if self.engine.block == "inline":
+            del engine["block"]
         for key, value in ({"name": "stacked"} if self.engine.name == "stacked" else engine).items():
             raise ValueError(
                 f"engine.{key}: got {value!r}, which does not apply to a launched script; expected the name "

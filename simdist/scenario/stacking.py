@@ -100,10 +100,15 @@ def get_stacking_option(scenario: Scenario) -> str:
     return "--set engine.block=stacked" if scenario.engine.name == "ray" else "--engine stacked"
 
 
-def suggest_stacking(scenario: Scenario, task: Task) -> Iterator[str]:
-    """Yield a note if stacking would batch many small workers, or save minutes."""
+def is_stacking_worthwhile(scenario: Scenario, task: Task) -> bool:
+    """Return whether stacking would batch many small workers on a CPU, or save minutes."""
     gain = estimate_stacking_gain(scenario, task)
-    if gain and (gain >= WORTHWHILE_SECONDS or scenario.workers >= _MANY_WORKERS) and can_stack(scenario):
+    return bool(gain) and (gain >= WORTHWHILE_SECONDS or scenario.workers >= _MANY_WORKERS) and can_stack(scenario)
+
+
+def suggest_stacking(scenario: Scenario, task: Task) -> Iterator[str]:
+    """Yield a note if actors on a CPU would gain from stacking, which they do not choose since it changes the bits."""
+    if scenario.engine.name == "ray" and scenario.engine.device == "cpu" and is_stacking_worthwhile(scenario, task):
         yield (
             f"engine: the {scenario.workers:,} workers run one at a time in each process. "
             f"`{get_stacking_option(scenario)}` batches them, which can be several times as fast, with the same "
