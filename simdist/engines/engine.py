@@ -60,6 +60,10 @@ class BaseEngine(ABC):
     def peak_rss_bytes(self) -> int:
         """Return the peak resident memory so far in bytes, summed over all processes."""
 
+    def peak_gpu_bytes(self) -> int:
+        """Return the peak size of the tensors on GPUs so far in bytes, summed over the processes that hold workers."""
+        return torch.cuda.max_memory_allocated()
+
     @abstractmethod
     def close(self) -> None:
         """Release all processes and connections."""

@@ -93,6 +93,10 @@ class Actor:
         """Return this process's peak resident memory in bytes."""
         return peak_rss_bytes()
 
+    def peak_gpu_bytes(self) -> int:
+        """Return the peak size of the tensors on this actor's GPU in bytes."""
+        return torch.cuda.max_memory_allocated()
+
     def list_capacities(self) -> list[Capacity]:
         """Return the memory of this node and, if this actor has one, of its GPU."""
         import ray

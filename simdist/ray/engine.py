@@ -195,6 +195,10 @@ class ActorEngine(BaseEngine):
         peaks: list[int] = self._group.call("peak_rss_bytes")
         return sum(peaks) + peak_rss_bytes()
 
+    def peak_gpu_bytes(self) -> int:
+        peaks: list[int] = self._group.call("peak_gpu_bytes")
+        return sum(peaks)
+
     def close(self) -> None:
         self._group.close()
 
