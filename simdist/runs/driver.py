@@ -7,6 +7,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+import torch
+
 from simdist.errors import InputError, SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
@@ -74,6 +76,9 @@ def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, 
     """
     scenario = session.scenario
     recorder = session.recorder
+    uses_gpu = scenario.engine.device == "cuda"
+    if uses_gpu and torch.cuda.is_initialized():  # an earlier run of this process may have needed more
+        torch.cuda.reset_peak_memory_stats()
     with ExitStack() as resources:
         # Starting the workers can take minutes, and changes nothing in the run folder.
         with session.rebuild_history(), allow_signals():
@@ -101,6 +106,8 @@ def train(session: Session, saver: RunCheckpointer) -> tuple[FinalModel | None, 
             if scenario.schedule.timeless and session.has_stepped:
                 recorder.check_not_moved()
                 write_program(recorder.folder / "program.json", record.program)
+        if uses_gpu:
+            session.extra["peak_gpu_bytes"] = record.engine.peak_gpu_bytes()
         return record.collect_results()
 
 
