@@ -34,10 +34,11 @@ from analysis.benchmarks.case import (
     one_time_seconds,
     step_seconds,
 )
-from analysis.benchmarks.cases import gpu, gpu_updates, scaling
+from analysis.benchmarks.cases import gpu_updates, scaling
 from analysis.benchmarks.cases.commands import IMPORT_TORCH
+from analysis.benchmarks.gpu_rows import Row
 from analysis.benchmarks.report import BLOCK, PAGES, describe_hardware, fill_page, format_cell
-from analysis.benchmarks.sides import federated_data
+from analysis.benchmarks.sides import federated_data, gpu_step
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
 from analysis.benchmarks.sides.report import sum_descendant_pss
@@ -257,6 +258,17 @@ def test_the_plain_orth_dion_trains_as_the_emulated_one() -> None:
         torch.testing.assert_close(x.detach(), emulated[name], atol=2e-5, rtol=1e-3)
 
 
+@pytest.mark.parametrize("method", ["Orth-Dion", "Streaming Muon"])
+def test_the_peer_of_the_gpu_benchmark_trains_as_simdist_does(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_step, "MARGIN", 3)
+    monkeypatch.setattr(gpu_step, "ROUND", 1)
+    row = Row("tiny", method, 2, 2)
+    emulated = gpu_step.measure_simdist(row, "cpu", {"name": "stacked"})
+    assert gpu_step.measure_plain(row.peer, "cpu")["losses"] == pytest.approx(emulated["losses"], rel=2e-6)
+    # The model has 15,984 parameters, of which 7,680 are in hidden matrices.
+    assert emulated["replica_bytes"] == {"Orth-Dion": 4 * 7680, "Streaming Muon": 2 * 4 * 15984}.get(method, 0)
+
+
 @pytest.mark.parametrize("method", ["Orth-Dion", "top-k"])
 def test_state_bytes_equal_the_closed_form(method: str) -> None:
     sides = scaling.error_feedback_sides(QUICK)
@@ -376,15 +388,6 @@ def test_every_case_runs_at_tiny_sizes(tmp_path: Path) -> None:
     assert cases.keys() == all_cases(QUICK).keys()
     assert str(ROOT) not in json.dumps(cases)
     assert (tmp_path / "overhead.png").exists()
-
-
-@pytest.mark.bench
-@pytest.mark.usefixtures("forked_sides")
-@pytest.mark.timeout(900)
-def test_the_gpu_case_runs_on_the_cpu_with_tiny_sizes() -> None:
-    found = SILENT.measure(gpu.case(QUICK, device="cpu"))
-    assert all(finding["metrics"]["Step"]["ratios"] for finding in found["findings"])
-    assert os.environ.get("BENCHMARK_STARTED") is None
 
 
 @pytest.mark.bench

@@ -1,56 +1,57 @@
-"""Benchmark 8 workers of a 124M-parameter bfloat16 decoder on one GPU, and two Ray actors sharing that GPU."""
+"""Compare whole training steps on one GPU with a compiled plain loop."""
 
 from __future__ import annotations
 
-from analysis.benchmarks.case import (
-    HERE,
-    STEP,
-    Case,
-    Question,
-    Side,
-    Size,
-    side_command,
-)
+from collections.abc import Sequence
+from operator import itemgetter
 
-SCENARIO = HERE / "sides" / "autocast.py"
-WORKERS = 8
+import torch
+
+from analysis.benchmarks.case import Case, Metric, Question, Side, Size, side_command
+from analysis.benchmarks.gpu_rows import ROWS, Row
+
+METRICS = (
+    Metric("Step", itemgetter("mean_step_seconds")),
+    Metric("Peak memory", itemgetter("peak_bytes"), "B"),
+    Metric("Without the replicas' state", lambda sample: sample["peak_bytes"] - sample["replica_bytes"], "B"),
+)
 
 
 def no_gpu() -> str | None:
     """Return why no GPU is available, or None if one is."""
-    import torch
-
     return None if torch.cuda.is_available() else "needs a GPU"
 
 
-def case(size: Size, device: str = "cuda") -> Case:
-    shape, batch, hidden = ((16, 1, 8, 2), 1, 32) if size.quick else ((768, 12, 512, 12), 8, 3456)
-    workload = dict(zip(("width", "depth", "context", "heads"), shape, strict=True), batch=batch, hidden=hidden)
-    sets = [f"workload.{key}={value}" for key, value in workload.items()]
-    sets += [f"engine.device={device}", f"steps={size.steps + 1}"]
-    ray = ["engine.name=ray", "engine.actors=2", "engine.block=stacked"]
+def resize_rows(model: str) -> list[Row]:
+    """Return the methods and meshes of the benchmark with one model, and with at most two actors."""
+    return list(dict.fromkeys(row._replace(model=model) for row in ROWS if row.actors <= 2))
 
-    def emulated(name: str, changes: list[str], says: str) -> Side:
-        words = [word for change in changes for word in ("--set", change)]
-        return Side(name, side_command("emulated", SCENARIO, "{scratch}", *words), says)
 
-    model = ("--model", ",".join(map(str, shape)), "--hidden", hidden, "--workers", WORKERS, "--batch", batch)
-    plain = ("--steps", size.steps, "--micro", 2 * batch, "--autocast", "--device", device)
-    base, stacked, actors = "plain loop", "stacked", "ray, 2 actors"
+def build_case(name: str, says: str, rows: Sequence[Row], device: str, rounds: int) -> Case:
+    """Return a case in which each plain loop is followed by the rows that it is the peer of."""
+    sides: list[Side] = []
+    agree = []
+    for peer in dict.fromkeys(row.peer for row in rows):
+        group = [Side(f"plain: {peer.title}", side_command("gpu_step", "plain", device, *peer), "the plain loop")]
+        group += [
+            Side(row.title, side_command("gpu_step", "simdist", device, *row), "simdist.run with the default engine")
+            for row in rows
+            if row.peer == peer
+        ]
+        sides += group
+        agree.append(tuple(side.name for side in group))
     return Case(
-        name="gpu",
-        says=f"124 M decoder in bfloat16, {WORKERS} workers with {batch} sequences of {shape[2]} bytes each, one GPU",
-        sides=(
-            Side(base, side_command("plain_loop", *model, *plain), "one process, AdamW, two workers' batches a pass"),
-            emulated(stacked, sets, "simdist run, engine stacked, two workers' batches a pass"),
-            emulated(actors, sets + ray, "simdist run, two Ray actors on the one GPU"),
-        ),
-        questions=(
-            Question("124M parameters on a GPU, `stacked`", stacked, base, (STEP,)),
-            Question("124M parameters on a GPU, two Ray actors", actors, base, (STEP,)),
-        ),
-        rounds=size.rounds,
-        agree=((base, stacked, actors),),
-        tolerance=2e-2,
+        name=name,
+        says=says,
+        sides=tuple(sides),
+        questions=tuple(Question(row.title, row.title, f"plain: {row.peer.title}", METRICS) for row in rows),
+        rounds=rounds,
+        agree=tuple(agree),
+        tolerance=2e-2 if device == "cuda" else 2e-3,
         missing=no_gpu() if device == "cuda" else None,
     )
+
+
+def case(size: Size) -> Case:
+    says = "Decoders of 17M to 324M parameters in bfloat16 on one GPU, against a compiled plain loop"
+    return build_case("gpu", says, resize_rows("tiny") if size.quick else ROWS, "cuda", rounds=1)

@@ -94,8 +94,6 @@ def main() -> None:
         losses.append(backward(task, params, tokens, given.micro))
         optimizer.step()
         optimizer.zero_grad()
-        if given.device != "cpu":
-            torch.accelerator.synchronize()
         steps.append(time.perf_counter() - began)
     report(start_seconds=start, step_seconds=steps, losses=losses, peak_rss_bytes=peak_rss_bytes())
 

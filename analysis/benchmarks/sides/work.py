@@ -8,7 +8,6 @@ import os
 import torch
 from torch import Tensor
 
-from analysis.benchmarks.sides.autocast import Autocast
 from simdist.workloads import ByteGPT
 from simdist.workloads.workload import Task
 
@@ -21,12 +20,9 @@ def arguments(what: str | None) -> argparse.ArgumentParser:
     """Return a parser for the sides that train the decoder without simdist."""
     parser = argparse.ArgumentParser(description=(what or "").splitlines()[0])
     parser.add_argument("--model", default="128,5,64,4", help="width, depth, context and heads of the decoder")
-    parser.add_argument("--hidden", type=int, help="inner size of its MLP")
-    parser.add_argument("--autocast", action="store_true", help="compute in bfloat16")
     parser.add_argument("--workers", type=int, default=16)
     parser.add_argument("--batch", type=int, default=8, help="sequences per worker")
     parser.add_argument("--steps", type=int, default=8)
-    parser.add_argument("--device", default="cpu")
     return parser
 
 
@@ -34,19 +30,11 @@ def decoder(given: argparse.Namespace) -> Task:
     """Build the task with the same data and initial weights as the equivalent scenario."""
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
     width, depth, context, heads = (int(number) for number in given.model.split(","))
-    settings = ByteGPT(
-        width=width,
-        depth=depth,
-        heads=heads,
-        context=context,
-        hidden=given.hidden,
-        batch=given.batch,
-        validation_batches=1,
-    )
-    task = settings.build(0, torch.float32, torch.device(given.device))
+    settings = ByteGPT(width=width, depth=depth, heads=heads, context=context, batch=given.batch, validation_batches=1)
+    task = settings.build(0, torch.float32, torch.device("cpu"))
     assert task.sampler is not None
     task.sampler.start_run(range(given.workers), given.steps, settings.sampling)
-    return Autocast(task, given.device) if given.autocast else task
+    return task
 
 
 def batches(task: Task, workers: int, steps: int) -> list[list[Tensor]]:
