@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -56,6 +57,8 @@ class ActorPlacement:
         self._squeeze = squeeze
         self._growth = ClusterGrowth()
         self._awaits_gpus = False
+        #: The number of actors that reserve a GPU for themselves although others share one.
+        self._unshared = 0
         self._group: Any = None
         self._requested: Mapping[str, float] = {}
         self.nodes: list[RayletAddress] = []
@@ -73,6 +76,8 @@ class ActorPlacement:
         if self._together > 1 and not self._try_reserve_colocated(need):
             self.release()
             self._together = 1
+        if need.get("num_gpus", 1) < 1:
+            self._spread_over_gpus(need)
         started, announced = time.monotonic(), False
         while not self._try_reserve(need):
             growing = bool(self._growth.max_cpus())
@@ -98,6 +103,14 @@ class ActorPlacement:
         strategy = partial(PlacementGroupSchedulingStrategy, self._group)
         return [{**need, "scheduling_strategy": strategy(placement_group_bundle_index=index)} for index in order]
 
+    def _spread_over_gpus(self, need: Mapping[str, float]) -> None:
+        """Reserve so that no GPU stays idle, unless other jobs or the nodes' CPUs leave room only for equal shares."""
+        gpus = int(sum(node.get("GPU", 0) for node in _nodes()))
+        self._unshared = count_unshared(self._actors, gpus) if gpus else 0
+        if self._unshared and not self._try_reserve(need):
+            self.release()
+            self._unshared = 0
+
     def _fit_free_cpus(self, need: dict[str, float]) -> dict[str, float]:
         """Return ``need`` with a share of the CPUs that other jobs have left, or unchanged if they have left none."""
         cpus = [node.get("CPU", 0) for node in list_free_resources() if "num_gpus" not in need or node.get("GPU")]
@@ -120,6 +133,7 @@ class ActorPlacement:
             bundle = {"CPU": need["num_cpus"], **({"GPU": need["num_gpus"]} if "num_gpus" in need else {})}
             bundles = [{kind: count * self._together for kind, count in bundle.items()}]
             bundles *= self._actors // self._together
+            bundles[: self._unshared] = [bundle | {"GPU": 1}] * self._unshared
             self._group, self._requested = placement_group(bundles, strategy="SPREAD"), dict(need)
         ready: bool = self._group.wait(PATIENCE_SECONDS)
         return ready
@@ -134,11 +148,12 @@ class ActorPlacement:
         import ray
 
         kind = "GPU" if self._device == "cuda" else "CPU"
-        used = self._actors * (self._requested["num_gpus"] if kind == "GPU" else self._threads)
+        gpus = self._unshared + (self._actors - self._unshared) * self._requested.get("num_gpus", 0)
+        used = math.ceil(gpus) if kind == "GPU" else self._actors * self._threads
         is_local = self._embedded and not has_user_connection()
         total = count_cores() if is_local and kind == "CPU" else ray.cluster_resources().get(kind, 0)
         where = "this machine" if is_local else f"{len(set(self.nodes))} of {len(_nodes())} nodes"
-        return f"{where}, with {min(round(used), total):g} of {total:g} {kind}s"
+        return f"{where}, with {min(used, total):g} of {total:g} {kind}s"
 
     def release(self) -> None:
         """Remove the placement group, which kills any actors still in it."""
@@ -299,6 +314,18 @@ def gpu_share(actors: int, gpus: int) -> float:
     """
     on_each = -(-actors // gpus)
     return round(1 / _UNIT) // on_each * _UNIT if on_each > 1 else 1.0
+
+
+def count_unshared(processes: int, gpus: int) -> int:
+    """Return how many processes must request a whole GPU, instead of their :func:`gpu_share`, for no GPU to be idle.
+
+    Ray fills one GPU with shares before it uses the next. Shares of several sizes could leave gaps that fit none.
+
+    >>> count_unshared(2, 4), count_unshared(5, 4), count_unshared(8, 4), count_unshared(9, 4)
+    (2, 3, 0, 1)
+    """
+    on_each = -(-processes // gpus)
+    return (gpus * on_each - processes) // (on_each - 1) if on_each > 1 else processes
 
 
 def count_actor_slots(node: Mapping[str, float], need: Mapping[str, float]) -> int:

@@ -15,9 +15,10 @@ import math
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.notices import take_notices
 from simdist.ray.placement import (
     PATIENCE_SECONDS,
+    count_unshared,
     describe_free_resources,
     gpu_share,
     list_free_resources,
@@ -97,6 +99,7 @@ class _RunningCall:
         whole: whether the task has sent all of its output.
         has_started: whether the task has sent anything.
         notices: its messages for the user.
+        gpus: the share of a GPU that the task has requested.
     """
 
     call: FolderJob
@@ -107,6 +110,7 @@ class _RunningCall:
     whole: bool = False
     has_started: bool = False
     notices: list[str] = field(default_factory=list)
+    gpus: float = 0
 
     def take(self, arrived: _Output) -> None:
         self.has_started = True
@@ -207,10 +211,13 @@ def run_folder_jobs(
         marker = cleanup.enter_context(mark_folder(into)) if here is None else None
         while queue or running:
             while queue and _can_submit(queue[0][0], [state.call for state in running.values()], at_once, held):
+                gpus = _choose_gpu_share((call for call, _ in queue), running.values(), at_once)
+                if gpus is None:
+                    break
                 call, losses = queue.popleft()
-                needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": _gpu_share(call, at_once)}
+                needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": gpus}
                 stream, state = _submit(call, losses, into / call.name, bool(here), marker, {**options, **needs})
-                running[stream] = state
+                running[stream], state.gpus = state, gpus
             ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS)
             if not ready and not shortage:
                 silence.check()
@@ -394,15 +401,27 @@ def _can_submit(call: FolderJob, others: Sequence[FolderJob], at_once: int | Non
     return len(others) < max(1, math.ceil(CALLS_PER_CPU * cpus))
 
 
-def _gpu_share(call: FolderJob, at_once: int | None) -> float:
-    """Return a call's GPU share: 0 on CPU, otherwise 1, or a fraction if ``at_once`` exceeds the GPU count."""
-    if not call.cuda:
-        return 0
+def _choose_gpu_share(
+    queued: Iterable[FolderJob], running: Collection[_RunningCall], at_once: int | None
+) -> float | None:
+    """Return the GPU share of the first queued call, or None if it must wait for a running one.
+
+    Calls share a GPU only if more of them can run at the same time than there are GPUs.
+    """
     import ray
 
-    gpus = int(ray.cluster_resources().get("GPU", 0))
-    # Without any GPU yet, a request for a whole one makes the autoscaler add a node.
-    return gpu_share(at_once, gpus) if at_once and gpus else 1.0
+    call, *later = islice(queued, at_once - len(running) if at_once else 1)
+    if not call.cuda:
+        return 0
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
+    gpus = int(sum(node["GPU"] for node in nodes))
+    shares = [state.gpus for state in running if state.gpus]
+    by_cpus = int(sum(node.get("CPU", 0) // call.cpus for node in nodes))
+    together = min(len(shares) + 1 + sum(other.cuda for other in later), by_cpus)
+    # A pending request for a whole GPU also makes the autoscaler add a node.
+    if at_once is None or together <= gpus or shares.count(1) < count_unshared(together, gpus):
+        return 1
+    return gpu_share(together, gpus) if len(shares) < together else None
 
 
 def _may_grow(growth: ClusterGrowth, calls: Sequence[FolderJob]) -> bool:

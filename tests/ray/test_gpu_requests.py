@@ -1,7 +1,9 @@
 """The GPUs that actors and tasks request from a described cluster. tests/device runs them on a real Ray."""
 
 import math
+import sys
 from contextlib import nullcontext
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -75,17 +77,63 @@ def test_actors_that_share_cpus_count_only_those_of_gpu_nodes(describe):
     assert actors._actor_resources() == {"num_cpus": 0.5, "num_gpus": 0.25}
 
 
-def test_the_gpu_shares_of_sweep_points_pack(describe):
-    for gpus in range(1, 5):
-        describe({"CPU": 100, "GPU": gpus})
-        for at_once in range(1, 14):
-            # Ray does not split a fractional request between two GPUs.
-            assert gpus * math.floor(1 / tasks._gpu_share(JOB, at_once)) >= at_once
+def submit(jobs, at_once, running=()):
+    """Return the GPU shares of the jobs that start beside tasks with the shares ``running``."""
+    states = [tasks._RunningCall(JOB, 0, None, gpus=share) for share in running]
+    for index, job in enumerate(jobs[: at_once and at_once - len(running)]):
+        if (share := tasks._choose_gpu_share(jobs[index:], states, at_once)) is None:
+            break
+        states.append(tasks._RunningCall(job, 0, None, gpus=share))
+    return [state.gpus for state in states[len(running) :]]
 
 
-def test_a_sweep_point_requests_a_whole_gpu_while_there_is_none(describe):
-    describe(HEAD, CPU=100, GPU=2)
-    assert tasks._gpu_share(JOB, 3) == 1
+def test_sweep_points_fill_all_gpus_before_they_share_one(describe):
+    for gpus, cpus, points, at_once in product(range(1, 6), (2, 7, 100), range(1, 14), range(1, 14)):
+        describe({"CPU": cpus, "GPU": gpus}, HEAD)
+        shares = submit([JOB] * points, at_once)
+        together = min(points, at_once, cpus)
+        loads = [[] for _ in range(gpus)]
+        for share in shares[: min(len(shares), cpus)]:
+            # Ray takes the fullest GPU that has room, and does not split a request between two.
+            max((load for load in loads if sum(load) + share < 1 + 1e-9), key=sum).append(share)
+        assert sum(map(len, loads)) == together
+        assert sum(map(bool, loads)) == min(together, gpus)
+        assert max(map(len, loads)) == math.ceil(together / gpus)
+
+
+def test_the_next_sweep_point_takes_the_place_of_the_finished_one(describe):
+    describe({"CPU": 3, "GPU": 2})
+    assert submit([JOB] * 9, 5) == [1, 0.5, 0.5]
+    assert submit([JOB] * 6, 5, running=[0.5, 0.5]) == [1]
+    assert submit([JOB] * 6, 5, running=[1, 0.5]) == [0.5]
+
+
+def test_points_on_the_cpu_do_not_count_toward_the_shares(describe):
+    describe({"CPU": 8, "GPU": 2})
+    assert submit([JOB, tasks.FolderJob("other", str)] * 4, 4) == [1, 0, 1, 0]
+
+
+@pytest.mark.parametrize(("nodes", "at_once"), [([HEAD], 3), ([GPU_NODE], None)])
+def test_sweep_points_request_whole_gpus_by_default_and_while_there_is_none(describe, nodes, at_once):
+    describe(*nodes, CPU=100, GPU=2)
+    assert submit([JOB] * 3, at_once) == [1] * 3
+
+
+@pytest.mark.parametrize(("free", "shares"), [(4, [1, 1, 1, 0.5, 0.5]), (3, [0.5] * 5)])
+def test_actors_use_all_gpus_if_those_are_free(describe, monkeypatch, free, shares):
+    def request(bundles, strategy):
+        requested = [bundle["GPU"] for bundle in bundles]
+        return SimpleNamespace(shares=requested, wait=lambda seconds: sum(requested) <= free)
+
+    describe({"CPU": 8, "GPU": 4})
+    module = sys.modules["ray.util.placement_group"]
+    monkeypatch.setattr(module, "placement_group", request)
+    monkeypatch.setattr(module, "remove_placement_group", lambda group: None)
+    monkeypatch.setattr(placement.ActorPlacement, "_assign_bundles", lambda self: [])
+    actors = placement.ActorPlacement(5, 1, "cuda", embedded=False)
+    actors.reserve()
+    assert actors._group.shares == shares
+    assert actors.describe().endswith(f"{free} of 4 GPUs")
 
 
 @pytest.mark.parametrize(
