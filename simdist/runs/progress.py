@@ -4,27 +4,42 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bar
 from rich.table import Column, Table
 from rich.text import Text
 
 from simdist.communication.ledger import describe_padding_share
-from simdist.settings.units import format_epochs, format_size, format_time
+from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days, format_epochs, format_size, format_time
 from simdist.storage.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.storage.taken_buckets import describe_buckets
 
 LOADING = "loading the model and data"
 
 
+class _PacedBar(Bar):
+    """A bar of one task with a second line, until the task is finished, for its rate and remaining time."""
+
+    #: The size of a step's batch, and its unit.
+    batch: tuple[float, str] = 1, "steps"
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        yield from super().get_renderables()
+        for task in self.tasks:
+            if task.speed and task.time_remaining and not task.stop_time:
+                size, unit = self.batch
+                left = format_days(task.time_remaining / SECONDS_PER_DAY)
+                yield Text(f"{format_count(size * task.speed)} {unit}/s, {left} left")
+
+
 class Progress:
-    """A progress bar that shows the step, loss, simulated time and bytes sent.
+    """A progress bar that shows the step, loss, simulated time and bytes sent, and the rate and remaining wall time.
 
     Args:
         visible: whether to draw the bar.
@@ -35,16 +50,21 @@ class Progress:
         self.visible = visible
         # in notebooks, rich can draw live output only through ipywidgets
         self._cell = _CellLine() if visible and Console().is_jupyter else None
-        self._bar = Bar(
+        self._bar = _PacedBar(
             TextColumn("{task.description}", "bold", markup=False, table_column=Column(no_wrap=True, max_width=16)),
             BarColumn(),
             MofNCompleteColumn(table_column=Column(no_wrap=True)),
             TextColumn("{task.fields[note]}"),
             TimeElapsedColumn(Column(no_wrap=True)),
             console=Console(stderr=True, force_jupyter=False),
+            speed_estimate_period=600,  # long enough to include validations, checkpoints and slow steps
             disable=self._cell is not None or not visible,
         )
         self._task = self._bar.add_task(title, total=steps, note=starting)
+
+    def set_batch(self, size: float, unit: str) -> None:
+        """Set the number of tokens or other ``unit`` in a step, in which the rate is shown."""
+        self._bar.batch = size, unit
 
     def show(self, row: Mapping[str, Any]) -> None:
         """Update the bar with the step number, training loss, simulated time and bytes sent in the metrics ``row``."""
@@ -66,6 +86,7 @@ class Progress:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._bar.stop_task(self._task)
         self._bar.stop()
         if self._cell is not None:
             self._cell.show(self._bar, ends=True)
@@ -91,6 +112,7 @@ class _CellLine:
     def __init__(self) -> None:
         self._console = Console(force_jupyter=False, force_terminal=False, color_system=None, width=110)
         self._next_draw = -math.inf
+        self._width = self._console.width
 
     def show(self, bar: Bar, ends: bool = False) -> None:
         """Redraw ``bar``, at most every ``_MIN_INTERVAL`` seconds. ``ends`` forces a final draw and ends the line."""
@@ -98,11 +120,12 @@ class _CellLine:
             self._next_draw = bar.get_time() + self._MIN_INTERVAL
             with self._console.capture() as text:
                 self._console.print(bar.get_renderable())
-            self.write(text.get().strip(), ends=ends)
+            self.write("  ".join(map(str.strip, text.get().splitlines())), ends=ends)
 
     def write(self, text: str, ends: bool) -> None:
         """Overwrite the current stderr line with ``text``, and move to a new line if ``ends`` is set."""
-        print(f"\r{text:<{self._console.width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
+        print(f"\r{text:<{self._width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
+        self._width = max(self._console.width, 0 if ends else len(text))
 
 
 def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, stages: int = 1) -> None:
@@ -143,6 +166,9 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     if buckets := describe_buckets(summary):
         table.add_row("buckets", f"{buckets}, chosen by overlap.buckets=auto")
     table.add_row("wall time", format_time(summary["wall_seconds"]))
+    if "peak_gpu_bytes" in summary:
+        rate = f"{format_count(summary['wall_throughput'])} {summary['batch_unit']}/s"
+        table.add_row("GPU", f"{rate}, {format_size(summary['peak_gpu_bytes'], 3)} at the peak")
     if (slow := summary.get("bottleneck_bytes_per_step")) is not None:
         table.add_row("slow-link bytes", f"{format_size(slow)} per step, all workers")
     total = summary["sent_bytes_total"]

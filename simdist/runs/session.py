@@ -112,7 +112,14 @@ class Session:
         self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])
-            self.progress.show(steps[-1])
+            self._show(steps[-1])
+
+    def _show(self, row: Mapping[str, Any]) -> None:
+        if isinstance(self.progress, Progress):
+            sizes = self.host.outline.sizes
+            growth = _get_batch_size(row) / _get_batch_size(self.recorder.steps[0])
+            self.progress.set_batch(sizes["global_batch"] * growth, sizes["batch_unit"])
+        self.progress.show(row)
 
     def count_sent_bytes(self, step_bytes: int) -> dict[str, float]:
         """Add ``step_bytes``, the bytes that all workers sent in one step, to the run's total.
@@ -180,7 +187,7 @@ class Session:
         self.has_stepped = True
         row = {**row, **self.count_sent_bytes(step_bytes), "wall_seconds": self.wall_seconds}
         self.recorder.step(row)
-        self.progress.show(row)
+        self._show(row)
         if self.stopped:  # in an event-driven run, some workers may already be past the stop
             return
         stop, columns = self.hooks.call_on_step(row)
@@ -208,6 +215,7 @@ class Session:
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
         metrics = {name: x for row in rows for name, x in row.items() if is_metric_column(name) and x is not None}
         epochs_per_step = self.host.outline.epochs_per_step
+        seconds = self.wall_seconds
         summary = {
             "status": status,
             **summarize_run(self.scenario, self.recorder, self.ledger, self._slow_links),
@@ -223,7 +231,8 @@ class Session:
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),
             **self.scenario.schedule.summarize(self.scenario.mesh.shape, self.scenario.seed),
             **self.host.outline.privacy["mesh_changes" in self.extra],
-            "wall_seconds": self.wall_seconds,
+            "wall_seconds": seconds,
+            "wall_throughput": self.host.outline.sizes["global_batch"] * _count_batches(rows) / seconds,
             "sent_bytes_total": self._sent,
             "sent_bytes_per_worker_per_step": self._sent / self.scenario.workers / len(rows) if rows else 0.0,
             "params_sha256": params_sha256,
@@ -240,9 +249,14 @@ class Session:
         return summary
 
 
+def _get_batch_size(row: Mapping[str, Any]) -> float:
+    """Return the examples of a step if the schedule varies their number, and otherwise 1."""
+    return row.get("batch_size") or 1
+
+
 def _count_batches(rows: Sequence[Mapping[str, Any]]) -> float:
     """Return the examples of the steps in ``rows`` in units of the first step's, since a schedule may enlarge it."""
-    sizes = [row.get("batch_size") or 1 for row in rows]
+    sizes = [_get_batch_size(row) for row in rows]
     return math.fsum(sizes) / sizes[0] if sizes else 0.0
 
 

@@ -35,7 +35,7 @@ def make_model():
 def make_data():
     return torch.utils.data.TensorDataset(torch.randn(64, 2), torch.randn(64, 1))
 """
-MEASURED = ("engine", "wall_seconds", "peak_rss_bytes", "recoveries")
+MEASURED = ("engine", "wall_seconds", "wall_throughput", "peak_rss_bytes", "recoveries")
 
 
 @pytest.fixture(autouse=True)

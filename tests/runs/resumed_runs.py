@@ -126,6 +126,6 @@ def same_run(one: Path, other: Path) -> None:
     assert (one / "program.json").exists() == (other / "program.json").exists()
     for name in ("trace.json", "scenario.yaml", *(["program.json"] if (one / "program.json").exists() else [])):
         assert (one / name).read_bytes() == (other / name).read_bytes(), name
-    measured = ("wall_seconds", "peak_rss_bytes", "recoveries", "error")
+    measured = ("wall_seconds", "wall_throughput", "peak_rss_bytes", "recoveries", "error")
     first, second = ({k: v for k, v in summary(folder).items() if k not in measured} for folder in (one, other))
     assert first == second

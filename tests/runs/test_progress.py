@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
-import pytest
+from collections.abc import Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import pytest
+import torch
+from rich.console import Console
+
+import simdist
+from simdist.runs import builders
 from simdist.runs.progress import Progress, _split
+from simdist.runs.runner import run
 
 
 @pytest.mark.parametrize(
@@ -29,6 +39,44 @@ def test_a_long_name_leaves_room_for_what_is_waited_for(
         pass
     (line,) = capsys.readouterr().err.splitlines()
     assert "0/60 starting Ray" in line
+
+
+def make_scenario(**settings: object) -> simdist.Scenario:
+    workload = {"name": "teacher", "batch": 50}
+    return simdist.Scenario(workload=workload, optimizer={"name": "sgd", "lr": 0.01}, mesh={"replicas": 2}, **settings)
+
+
+def test_the_bar_shows_the_rate_and_the_remaining_time_without_the_first_step(tmp_path: Path) -> None:
+    lines, clock = [], [1000.0]
+
+    class Recorded(Progress):
+        def show(self, row: Mapping[str, Any]) -> None:
+            clock[0] += 900 if row["step"] == 1 else 80
+            super().show(row)
+            draw()
+
+    def draw() -> None:
+        with (console := Console(width=200)).capture() as text:
+            console.print(bar._bar.get_renderable())
+        lines.append(text.get().splitlines()[1:])
+
+    with Recorded("run", 4, False) as bar:
+        bar._bar.get_time = lambda: clock[0]
+        run(make_scenario(steps=4), tmp_path / "run", bar)
+    assert lines == [[], ["1.25 examples/s, 2.67 minutes left"], ["1.25 examples/s, 80s left"], []]
+
+
+def test_a_gpu_run_records_its_own_peak(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    peaks = [3 * 10**9, 7 * 10**9]
+    monkeypatch.setattr(builders, "select_device", lambda scenario: torch.device("cpu"))
+    cuda = SimpleNamespace(is_initialized=lambda: True, reset_peak_memory_stats=peaks.pop)
+    monkeypatch.setattr("simdist.runs.driver.torch", SimpleNamespace(cuda=cuda))
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: max(peaks))
+    folder = run(make_scenario(steps=1, engine={"name": "inline", "device": "cuda"}), tmp_path / "run")
+    assert simdist.load(folder).summary["peak_gpu_bytes"] == 3 * 10**9
+    assert "examples/s, 3GB at the peak" in capsys.readouterr().out
 
 
 def test_the_idle_time_of_a_pipeline_is_not_all_called_communication() -> None:

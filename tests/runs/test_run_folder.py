@@ -218,6 +218,8 @@ def test_the_summary_repeats_the_last_row(folder: Path) -> None:
     assert all(len(summary[key]) == 64 for key in ("params_sha256", "ledger_sha256"))
     assert summary["peak_rss_bytes"] > 10**7
     assert summary["wall_seconds"] >= steps["wall_seconds"][-1]
+    assert summary["wall_throughput"] * summary["wall_seconds"] == pytest.approx(STEPS * summary["global_batch"])
+    assert "peak_gpu_bytes" not in summary
 
 
 def test_the_environment_says_what_a_result_depends_on(folder: Path) -> None:

@@ -94,7 +94,7 @@ def same(retimed: Path, full: Path) -> None:
             assert mine[column] == theirs[column], (name, column)
     mine, theirs = (json.loads((folder / "summary.json").read_text()) for folder in (retimed, full))
     for summary in (mine, theirs):
-        for key in ("wall_seconds", "peak_rss_bytes"):
+        for key in ("wall_seconds", "wall_throughput", "peak_rss_bytes"):
             summary.pop(key)
         summary.setdefault("buckets", None)  # a retiming without automatic buckets hides the run's number
     assert mine == theirs

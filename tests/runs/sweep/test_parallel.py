@@ -28,7 +28,7 @@ from simdist.studies.early_stopping import DivergenceStopper
 Call = Callable[..., tuple[int, str, str]]
 
 #: what may differ between two runs of a scenario
-OWN = ("wall_seconds", "peak_rss_bytes")
+OWN = ("wall_seconds", "wall_throughput", "peak_rss_bytes")
 SCENARIO: dict[str, Any] = {
     "name": "mine",
     "steps": 3,
