@@ -7,6 +7,7 @@ import platform
 import resource
 import sys
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +22,7 @@ from simdist.engines.cohort.stacked import StackedResolver, make_cohort_worker
 from simdist.engines.determinism import require_determinism
 from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import SingleBlockExchange
-from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist.engines.lockstep import BlockResolver, LaunchedStep, LockstepBlock, PacingCallback, Resolver, StepOutcome
 from simdist.files.block_files import StoredBlock, write_blocks
 from simdist.machine.limits import count_cores
 from simdist.machine.numerics_fingerprint import NodeInfo, get_fingerprint, get_versions
@@ -30,6 +31,8 @@ from simdist.program.program import Program
 
 #: Callback that returns whether the given step may start.
 StepGate = Callable[[int], bool]
+#: The number of steps that are launched on a GPU before an earlier one's metrics are read, which keeps its queue full.
+LATE_STEPS = 2
 
 
 class BaseEngine(ABC):
@@ -166,10 +169,19 @@ class LocalEngine(Engine):
         self._block.start()
 
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
+        launched: deque[LaunchedStep] = deque()
         for step in range(first, last + 1):
             if not may_begin(step):
-                return
-            yield self._block.step(step)
+                break
+            try:
+                launched.append(self._block.launch(step))
+            except BaseException:
+                # The states are those after the last launched step, so a checkpoint needs the rows up to it.
+                yield from map(LaunchedStep.wait, launched)
+                raise
+            while launched and (len(launched) > LATE_STEPS or not launched[0].metrics.is_late):
+                yield launched.popleft().wait()
+        yield from map(LaunchedStep.wait, launched)
 
     def save(self) -> Iterator[SerializedBlock]:
         yield SerializedBlock(self._all, self._block.save(self._all))

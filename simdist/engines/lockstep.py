@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import zip_longest
 from operator import attrgetter
-from typing import Any, Protocol, get_args
+from typing import Any, NamedTuple, Protocol, get_args
 
 import torch
 from torch import Tensor
@@ -27,13 +27,13 @@ from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_lo
 from simdist.engines.ipc.base import Exchange, TensorSpec
 from simdist.engines.ipc.desync_check import END_OF_STEP, LOCKSTEP_REMEDY, WaveHeader
 from simdist.engines.payload_encoding import COLLECTIVE_NAMES
+from simdist.engines.step_metrics import HostCopy, read_observations, to_python_scalar
 from simdist.errors import InputError, ProgramError, trap_exit
 from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
 from simdist.program import Axis, MeshShape, Worker
 from simdist.program.offers import SectionMark, UnitChoice
 from simdist.program.program import Donation, Program
-from simdist.program.rank_collapse import RANK_LOSS
 from simdist.program.requests import Collective, Request, Wave
 from simdist.program.state_serialization import find_device, from_plain, iter_tensors, to_plain
 from simdist.program.transfer_labels import DIAGNOSTIC, cached_label
@@ -272,6 +272,21 @@ class StepOutcome:
     worker_reports: Sequence[Mapping[str, Any]] = field(default=(), compare=False)
 
 
+class LaunchedStep(NamedTuple):
+    """A step that a GPU may still be computing. ``metrics`` has the workers' reports and the first's observations."""
+
+    step: int
+    ops: StepOps
+    metrics: HostCopy[tuple[list[Mapping[str, Any]], list[dict[str, Any]]]]
+
+    def wait(self) -> StepOutcome:
+        """Return the outcome, once the device has computed it."""
+        tensors, observations = self.metrics.read()
+        reports = [{key: to_python_scalar(value) for key, value in report.items()} for report in tensors]
+        mean = dict.fromkeys(reports[0]) | average_metrics(reports)
+        return StepOutcome(self.step, self.ops, mean, read_observations(observations), reports)
+
+
 class LockstepBlock:
     """The simulated workers that one process hosts, with their training states and the loop that runs their steps."""
 
@@ -305,6 +320,10 @@ class LockstepBlock:
 
     def step(self, step: int) -> StepOutcome:
         """Run one training step on this process's workers, and return its metrics and record of operations."""
+        return self.launch(step).wait()
+
+    def launch(self, step: int) -> LaunchedStep:
+        """Like :meth:`step`, without waiting for the device."""
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()
@@ -318,9 +337,7 @@ class LockstepBlock:
         self.states = [state for state, _ in results]
         self.completed = step
         self._donation = Donation()
-        reports = [{key: to_python_scalar(value) for key, value in report.items()} for _, report in results]
-        observations = read_observations(self.workers[0])
-        return StepOutcome(step, ops, dict.fromkeys(reports[0]) | average_metrics(reports), observations, reports)
+        return LaunchedStep(step, ops, HostCopy(([report for _, report in results], self.workers[0].observations)))
 
     def save(self, workers: range) -> bytes:
         """Return as bytes the training states of this process's ``workers`` (global ranks) after the last step.
@@ -429,26 +446,3 @@ class LockstepBlock:
 
 def _drop_values(x: Tensor) -> Tensor:
     return x.new_empty((0,) * x.ndim)
-
-
-def read_observations(worker: Worker) -> list[dict[str, Any]]:
-    """Return the rows that ``worker`` has observed, with Python numbers. This makes a GPU synchronize."""
-    rows = []
-    for row in worker.observations:
-        if RANK_LOSS in row:
-            rows += [row | report for report in row[RANK_LOSS].read()]
-        else:
-            rows.append({name: to_python_scalar(value) for name, value in row.items()})
-    return rows
-
-
-def to_python_scalar(value: Any) -> Any:
-    """Convert a metric tensor to a float by taking its mean, since it may hold one value per simulated worker.
-
-    Meta tensors, as in a dry run, become None. Values that are not tensors are returned unchanged.
-    """
-    if not isinstance(value, Tensor):
-        return value
-    if value.is_meta:
-        return None
-    return float(value.detach().double().mean() if value.ndim else value.item())

@@ -31,7 +31,7 @@ def count_step_transfers(changes, name, width, depth):
     workload = {"name": "decoder", **model, "batch": 2, "corpus": f"file:{__file__}", "validation_batches": 1}
     scenario = make_scenario({**changes, "workload": workload, "diagnostics": {}}, name=name)
     with build_engine(scenario, build_job(scenario, build_task(scenario))) as engine:
-        before, after = (stand_in.count_transfers() for _ in engine.steps(1, 2))
+        before, after = (stand_in.count_transfers() for step in (1, 2) for _ in engine.steps(step, step))
     return stand_in.Transfers(*(torch.tensor(after) - torch.tensor(before)).tolist())
 
 

@@ -32,7 +32,7 @@ from simdist.engines.event.payloads import (
 from simdist.engines.event.runner import ProgramSpec as ProgramSpec
 from simdist.engines.event.runner import WorkerRunner, wrap_worker_error
 from simdist.engines.inline import inline_worker
-from simdist.engines.lockstep import read_observations
+from simdist.engines.step_metrics import read_observations
 from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.program import MeshShape, Worker
 from simdist.program.offers import GradientCall
@@ -177,7 +177,7 @@ class EventBlock:
                 runner.advance((None,) * len(runner.wave))
         submitted = [self._submit(runner, request) for request in runner.wave]
         ops, payload_refs = zip(*submitted, strict=True) if submitted else (None if runner.ended else (), ())
-        rows = read_observations(runner.worker)
+        rows = read_observations(runner.worker.observations)
         runner.worker.observations.clear()
         return WorkerOutput(runner.index, ops, payload_refs, runner.take_reports(), rows, tuple(passed))
 

@@ -16,7 +16,7 @@ from simdist.compute_types import PassOperators
 from simdist.engines.codec_selection import format_request
 from simdist.engines.event.checkpoint_state import SavedWorker
 from simdist.engines.forward_backward import BackwardResult
-from simdist.engines.lockstep import to_python_scalar
+from simdist.engines.step_metrics import to_python_scalar
 from simdist.errors import ProgramError, SimdistError, trap_exit
 from simdist.program import Worker
 from simdist.program.offers import StepCall, StepResult

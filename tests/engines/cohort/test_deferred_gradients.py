@@ -266,7 +266,7 @@ def test_what_nobody_can_ask_for_any_more_is_neither_computed_nor_kept() -> None
 
     def noting(name: str, gradients: Params) -> Tensor:
         packs.append(name)
-        return gradients[name].flatten()
+        return gradients[name].flatten(-2)
 
     request = reduce_over(mesh, "replicas")
     lazy = deferred(mesh, parameters(mesh, "alike"))
