@@ -44,6 +44,7 @@ CORRECTIONS = (
     (11, "training data comes in shuffled passes, with boundary tokens, and every source is validated on"),
     (11, "16-bit passes have a float32 loss and float32 sums, and float16 has loss scaling"),
     (11, "Dion's and Muon's kernels round differently, and Muon's runs in bfloat16 on a GPU"),
+    (11, "stacked replicas share their passes, which rounds differently"),
 )
 NUMERICS_REVISION = CORRECTIONS[-1][0]
 

@@ -9,7 +9,13 @@ from simdist.machine.limits import count_cores, machine_memory
 from simdist.runs.builders import build_task, resolve_num_threads
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
-from simdist.scenario.stacking import WORTHWHILE_SECONDS, can_stack, estimate_stacking_gain, get_stacking_option
+from simdist.scenario.stacking import (
+    WORTHWHILE_SECONDS,
+    can_stack,
+    estimate_stacking_gain,
+    get_stacking_option,
+    is_stacking_worthwhile,
+)
 from simdist.storage.grouping import group_by
 
 
@@ -45,6 +51,7 @@ def _find_stacking_option(scenarios: Sequence[Scenario], runs: int) -> str:
                 task = build_task(alike[0], hosts_workers=False)
         except Exception:  # user code can raise anything, which its own run reports without ending the others
             return ""
-        gains = [estimate_stacking_gain(scenario, task) for scenario in alike]
+        unstacked = [one for one in alike if not (one.engine.name == "auto" and is_stacking_worthwhile(one, task))]
+        gains = [estimate_stacking_gain(one, task) for one in unstacked if one.engine.device == "cpu"]
         total += sum(gains) * runs / len(scenarios)
     return option if total >= WORTHWHILE_SECONDS else ""

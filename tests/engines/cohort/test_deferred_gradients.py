@@ -13,8 +13,8 @@ from torch import Tensor
 from simdist.codecs import codec_named
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort import chunk_sizes
-from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.chunk_sizes import ChunkSizer
+from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.stacked import make_cohort_worker
 from simdist.engines.engine import LocalEngine
 from simdist.engines.inline import inline_worker

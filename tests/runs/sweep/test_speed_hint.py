@@ -36,11 +36,8 @@ def list_options(*notes):
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({}, [STACKED]),
-        ({"steps": 1000}, []),
-        ({"steps": 2, "mesh": {"shards": 31}}, []),
-        ({"steps": 2, "mesh": {"shards": 32}}, [STACKED]),
-        ({"steps": 2, "mesh": {"replicas": 256}, "schedule": "async_server"}, []),
+        ({}, []),  # the run stacks its workers itself
+        ({"steps": 1000, "engine": {"name": "ray", "actors": 2}}, []),
         ({"engine": {"name": "ray", "actors": 2}}, [BLOCK]),
         ({"engine": {"name": "ray", "actors": 2, "block": "stacked"}}, []),
         ({"engine": {"name": "ray", "workers_per_actor": 1}}, []),
@@ -59,6 +56,7 @@ def test_a_long_or_wide_run_names_the_option_that_stacks_its_workers(changes, ex
         ({}, 100, 150, []),
         ({}, 3, 600, ["--parallel 3"]),
         ({"steps": 1000}, 100, 600, [STACKED, "--parallel 4"]),
+        ({"steps": 500_000}, 100, 600, ["--parallel 4"]),
         ({"steps": 1000, "engine": {"name": "stacked", "threads": 2}}, 100, 600, ["--parallel 2"]),
         ({"steps": 1000, "engine": {"name": "ray", "actors": 2}}, 500, 600, [BLOCK]),
         ({"steps": 1000, "mesh": {"replicas": 8}, "schedule": "async_server"}, 100, 600, ["--parallel 4"]),
