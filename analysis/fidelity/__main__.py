@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 PARTS = (
     *("simgrid", "real_links", "far_links", "training", "overlap", "crossover", "sharded_jobs", "streaming_jobs"),
     *("nccl_tests", "nccl_tests.calibrated"),
-    *("throughputs", "published", "published_runs", "local_updates", "pipelines"),
+    *("gpu_runs.plain_loop", "throughputs", "published", "published_runs", "local_updates", "pipelines"),
     "tensor_parallel",
 )
 #: Maximum relative error allowed for payloads of 256 KiB and above.

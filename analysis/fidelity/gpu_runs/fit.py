@@ -28,6 +28,7 @@ from simdist.scenario.overrides import override
 from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.operator_model import (
     ATTENTION_KERNELS,
+    EAGER_HOST_SECONDS,
     EXPOSED_TRAFFIC,
     FLOAT8_FACTOR,
     SOFTWARE,
@@ -172,9 +173,10 @@ def _linearize_plan(label: Label, planned: RunEstimate, seconds: float, cache: S
 
 
 def read_default_constants() -> Constants:
-    """Return the shipped constants that default plans depend on: those of ``unknown``, the GPUs and tuned attention."""
+    """Return the shipped constants that default plans and launches depend on."""
     constants = {("all", "float8_factor"): FLOAT8_FACTOR, ("all", "exposed_traffic"): EXPOSED_TRAFFIC}
     constants["tuned", "attention"] = ATTENTION_KERNELS["tuned"]
+    constants["eager", "host_seconds"] = EAGER_HOST_SECONDS
     for owner, field in PRIORS:
         if owner == "unknown":
             constants[owner, field] = getattr(SOFTWARE["unknown"], field)

@@ -16,7 +16,7 @@ SERVER_GPUS = 8
 #: ``compute.software`` by framework, in place of the column ``software``. Without either, it derives from Megatron-LM.
 _SOFTWARE = dict.fromkeys(("nanotron", "composer-fsdp1", "nemo-automodel", "llmq"), "fused")
 #: ``compute.attention_kernel`` of the frameworks that do not call the usual kernel of their software.
-_ATTENTION_KERNELS = {"composer-fsdp1": "flash1", "llmq": "tuned"}
+_ATTENTION_KERNELS = {"composer-fsdp1": "flash1", "llmq": "tuned", "plain-loop": "tuned"}
 #: Runs whose time is only an upper bound.
 _BOUNDS = ("covenant-inner",)
 _MODEL_KEYS = ("width", "depth", "heads", "kv_heads", "head_dim", "hidden", "vocabulary", "experts", "active_experts")

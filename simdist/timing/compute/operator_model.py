@@ -36,8 +36,9 @@ class Software(NamedTuple):
             within every block; None if it is the same.
         compiles: Whether it includes ``torch.compile``. What a launch has seen under it then has
             ``COMPILED_ACCESSES``, and attention at the rate of the device's kernels.
-        logit_accesses: Replaces ``activation_accesses`` for the logits; None if it is the same. A fused loss reads them
-            in forward, and reads and writes them in backward. This is not fitted.
+        logit_accesses: Replaces ``activation_accesses`` for the logits, and is counted instead of fitted. A fused loss
+            reads them in forward, and reads and writes them in backward. PyTorch's loss on a float32 copy moves 7
+            times the bytes of 16-bit logits in forward, and 11 times in backward.
     """
 
     matmul: float
@@ -49,25 +50,26 @@ class Software(NamedTuple):
     fuses_loss: bool = False
     split_host_seconds: float | None = None
     compiles: bool = False
-    logit_accesses: float | None = None
+    logit_accesses: float = 1.0
 
 
 #: ``Software.attention`` of each kernel. ``tuned`` is relative to ``KernelRates.attention``, and the others to
 #: ``KernelRates.portable_attention``.
 ATTENTION_KERNELS: Mapping[AttentionKernel, float] = {"flash1": 1.69, "flash2": 1.02, "tuned": 0.85}
-_FUSED: dict[str, Any] = {"fuses_loss": True, "compiles": True, "logit_accesses": 1.0}
+#: Host time per matmul outside of ``torch.compile``, also in a launched script under any software. It lies between the
+#: two measured hosts, which take at most 132 and about 287 us.
+EAGER_HOST_SECONDS = 177e-6
+_FUSED: dict[str, Any] = {"fuses_loss": True, "compiles": True}
 SOFTWARE: Mapping[SoftwareName, Software] = {
     # Fitted to all sources, whatever their software and attention kernel. A plan must fit with PyTorch's own loss.
-    "unknown": Software(1.26, 1.28, 2.98, 1.08, 109e-6, split_host_seconds=181e-6, compiles=True, logit_accesses=1.0),
+    "unknown": Software(1.26, 1.28, 2.98, 1.08, 109e-6, split_host_seconds=181e-6, compiles=True),
     # Eager and fused code call the same matmul kernels.
-    "eager": Software(1.13, ATTENTION_KERNELS["flash2"], 9.07, 2.42, 287e-6),
-    "fused": Software(1.13, ATTENTION_KERNELS["flash2"], 2.56, 2.56, 80e-6, split_host_seconds=181e-6, **_FUSED),
-    "megatron": Software(
-        1.16, ATTENTION_KERNELS["tuned"], 5.09, 0.71, 80e-6, tuned_attention=True, fuses_loss=True, logit_accesses=1.0
+    "eager": Software(
+        1.13, ATTENTION_KERNELS["flash2"], 9.07, 2.42, EAGER_HOST_SECONDS, split_host_seconds=287e-6, logit_accesses=6.0
     ),
+    "fused": Software(1.13, ATTENTION_KERNELS["flash2"], 2.56, 2.56, 80e-6, split_host_seconds=181e-6, **_FUSED),
+    "megatron": Software(1.16, ATTENTION_KERNELS["tuned"], 5.09, 0.71, 80e-6, tuned_attention=True, fuses_loss=True),
 }
-#: Host time per matmul that a launched script calls outside of ``torch.compile``, under any software.
-EAGER_HOST_SECONDS = 177e-6
 #: ``activation_accesses`` under ``torch.compile``, which joins the operators between two matmuls into a kernel that
 #: reads one's result and writes the other's operand. This is not fitted.
 COMPILED_ACCESSES = 2.0
@@ -124,8 +126,7 @@ class OperatorModel:
         software = self.software
         compiled = op.operators.compiled_activations if software.compiles else 0.0
         accesses = software.activation_accesses * (op.operators.activations - compiled) + COMPILED_ACCESSES * compiled
-        if software.logit_accesses is not None:
-            accesses -= (software.activation_accesses - software.logit_accesses) * op.operators.logits
+        accesses -= (software.activation_accesses - software.logit_accesses) * op.operators.logits
         accesses += software.weight_accesses * op.operators.weights
         elementwise = (accesses * get_item_bytes(op.format) + op.operators.eager_bytes) / self.memory_bytes_per_second
         kernels = self._estimate_matmul_seconds(op) + self._estimate_attention_seconds(op) + elementwise

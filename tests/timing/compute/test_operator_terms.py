@@ -64,9 +64,9 @@ def test_the_longer_of_arithmetic_and_traffic_hides_most_of_the_shorter(flops, o
     assert estimate(flops, operands=operands) == pytest.approx(seconds)
 
 
-def test_a_fused_loss_accesses_the_logits_less_often():
-    software = SOFTWARE._replace(logit_accesses=1.0)
-    assert estimate(software=software, activations=8, logits=4) == pytest.approx(1 + 0.2)
+def test_the_loss_accesses_the_logits_less_often():
+    software = SOFTWARE._replace(logit_accesses=2.0)
+    assert estimate(software=software, activations=8, logits=4) == pytest.approx(1 + 0.4)
 
 
 def test_the_default_float8_factor_is_the_fitted_one():

@@ -1,6 +1,10 @@
 """The choice of software and attention kernel."""
 
 import pytest
+import torch
+import torch.nn.functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from simdist import ComputeSettings, Scenario
 from simdist.communication.descriptors import ComputeOp
@@ -19,6 +23,31 @@ def time_pass(op, **compute):
 
 def test_default_software_has_its_recorded_time():
     assert time_pass(BLOCK) == 0.008668678618169862
+
+
+def test_eager_logits_cost_the_traffic_of_pytorchs_loss():
+    logits, moved = torch.zeros(8, 64, dtype=torch.bfloat16, requires_grad=True), []
+
+    class Traffic(TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            result = function(*args, **(kwargs or {}))
+            reads = () if "nll_loss" in function.__name__ else args  # it reads only the targets' elements
+            tensors = [x for x in tree_leaves((reads, result)) if torch.is_tensor(x) and x.shape == logits.shape]
+            moved.extend(x.nbytes for x in tensors if not function.is_view)
+            return result
+
+    with Traffic():
+        torch.autograd.grad(F.cross_entropy(logits.float(), torch.zeros(8, dtype=torch.int64)), logits)
+    elements = 3 * logits.numel()  # backward counts twice
+    passes = ComputeOp(0.0, format="bfloat16", operators=PassOperators(activations=elements, logits=elements))
+    model = ComputeSettings(software="eager").operator_model
+    assert model.estimate_seconds(passes) * model.memory_bytes_per_second == pytest.approx(sum(moved))
+
+
+def test_eager_code_has_the_same_host_in_plans_and_launches():
+    planned = PassOperators(calls=10)
+    times = {time_pass(ComputeOp(0.0, operators=x), software="eager") for x in (planned, planned.mark_eager())}
+    assert len(times) == 1
 
 
 @pytest.mark.parametrize("software", ["unknown", "eager", "fused", "megatron"])
