@@ -29,7 +29,7 @@ MODELS = {
     "17M": Model(384, 6, 6, 1024, 8192, 512, 64, 64),
     "135M": Model(768, 12, 12, 2048, 32768, 1024, 32, 32),
     "324M": Model(768, 18, 12, 2048, 128256, 2048, 32, 8),
-    "1.1M": Model(128, 4, 4, 352, 1024, 64, 64, 16),
+    "1.1M": Model(128, 4, 4, 352, 1024, 32, 64, 32),
     "tiny": Model(16, 3, 2, 32, 256, 8, 16, 8),
 }
 #: The steps of one round of Streaming Muon, and the timed steps of every method.

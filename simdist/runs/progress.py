@@ -35,7 +35,7 @@ class _PacedBar(Bar):
             if task.speed and task.time_remaining and not task.stop_time:
                 size, unit = self.batch
                 left = format_days(task.time_remaining / SECONDS_PER_DAY)
-                yield Text(f"{format_count(size * task.speed)} {unit}/s, {left} left")
+                yield Text(f"trains {format_count(size * task.speed)} {unit}/s, {left} left")
 
 
 class Progress:

@@ -263,7 +263,7 @@ def test_the_peer_of_the_gpu_benchmark_trains_as_simdist_does(method: str, monke
     monkeypatch.setattr(gpu_step, "MARGIN", 3)
     monkeypatch.setattr(gpu_step, "ROUND", 1)
     row = Row("tiny", method, 2, 2)
-    emulated = gpu_step.measure_simdist(row, "cpu", {"name": "stacked"})
+    emulated = gpu_step.measure_simdist(row, "cpu")
     assert gpu_step.measure_plain(row.peer, "cpu")["losses"] == pytest.approx(emulated["losses"], rel=2e-6)
     # The model has 15,984 parameters, of which 7,680 are in hidden matrices.
     assert emulated["replica_bytes"] == {"Orth-Dion": 4 * 7680, "Streaming Muon": 2 * 4 * 15984}.get(method, 0)

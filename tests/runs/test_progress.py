@@ -63,7 +63,22 @@ def test_the_bar_shows_the_rate_and_the_remaining_time_without_the_first_step(tm
     with Recorded("run", 4, False) as bar:
         bar._bar.get_time = lambda: clock[0]
         run(make_scenario(steps=4), tmp_path / "run", bar)
-    assert lines == [[], ["1.25 examples/s, 2.67 minutes left"], ["1.25 examples/s, 80s left"], []]
+    assert lines == [[], ["trains 1.25 examples/s, 2.67 minutes left"], ["trains 1.25 examples/s, 80s left"], []]
+
+
+def test_a_notebook_shows_the_rate_on_the_same_line_until_the_end(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("rich.console._is_jupyter", lambda: True)
+    with Progress("run", 9, True) as bar:
+        for step in (1, 2):
+            bar._bar.get_time = lambda step=step: float(step)
+            bar.show({"step": step, "simulated_seconds": 1.0, "sent_bytes_total": 1})
+    *_, running, stopped = capsys.readouterr().err.split("\r")
+    assert running.rstrip().endswith("  trains 1 steps/s, 7s left")
+    assert "\n" not in running
+    assert "left" not in stopped
+    assert len(stopped) > len(running)
 
 
 def test_a_gpu_run_records_its_own_peak(

@@ -34,7 +34,7 @@ def build_case(name: str, says: str, rows: Sequence[Row], device: str, rounds: i
     for peer in dict.fromkeys(row.peer for row in rows):
         group = [Side(f"plain: {peer.title}", side_command("gpu_step", "plain", device, *peer), "the plain loop")]
         group += [
-            Side(row.title, side_command("gpu_step", "simdist", device, *row), "simdist.run with the default engine")
+            Side(row.title, side_command("gpu_step", "simdist", device, *row), "simdist.run, stacked")
             for row in rows
             if row.peer == peer
         ]

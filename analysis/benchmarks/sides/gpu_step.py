@@ -46,6 +46,8 @@ def make_scenario(row: Row, device: str, engine: Mapping[str, Any] = {}) -> simd
     """Return the scenario of a row. ``engine`` overrides the settings of its engine."""
     is_gpu = device == "cuda"
     actors = {"name": "ray", "actors": row.actors} if row.actors else {}
+    # By default, so short a run is not compiled on a GPU, and a CPU may not stack the workers as a GPU does.
+    chosen = {"compile": True} if is_gpu else {"block" if row.actors else "name": "stacked"}
     return simdist.Scenario.from_dict(
         {
             "steps": MARGIN + ROUND + MARGIN,
@@ -53,8 +55,7 @@ def make_scenario(row: Row, device: str, engine: Mapping[str, Any] = {}) -> simd
             "mesh": {"replicas": row.replicas, "shards": row.shards},
             "precision": {"param_dtype": "bfloat16" if is_gpu else None},
             "evaluation": {"every": 0},
-            # By default, so short a run would not be compiled.
-            "engine": {"device": device, **({"compile": True} if is_gpu else {}), **actors, **engine},
+            "engine": {"device": device, **chosen, **actors, **engine},
             **METHODS[row.method],
         }
     )
