@@ -26,7 +26,7 @@ def apply_block(x: Tensor, weights: Sequence[Tensor], cos: Tensor, sin: Tensor) 
     norm1, query, key, value, out, norm2, gate, up, down = weights
 
     def project_heads(h: Tensor, weight: Tensor) -> Tensor:
-        return F.linear(h, weight).unflatten(-1, (-1, 2 * cos.shape[-1])).transpose(1, 2)
+        return F.linear(h, weight).view(*h.shape[:2], -1, 2 * cos.shape[-1]).transpose(1, 2)
 
     def rotate(heads: Tensor) -> Tensor:
         first, second = heads.chunk(2, -1)
@@ -122,10 +122,8 @@ class PlainLoop:
         angles = torch.arange(context)[:, None] * 10_000.0 ** (-torch.arange(0, size, 2, dtype=torch.float64) / size)
         self._tables = [table.to(embedding.device, self._dtype) for table in (angles.cos(), angles.sin())]
         # With ``fullgraph``, too many shapes in one process raise an error instead of running eagerly.
-        self._block, self._loss = (
-            torch.compile(part, fullgraph=True, dynamic=False) if embedding.is_cuda else part
-            for part in (apply_block, compute_loss)
-        )
+        self._block = torch.compile(apply_block, fullgraph=True, dynamic=False) if embedding.is_cuda else apply_block
+        self._loss = torch.compile(compute_loss, fullgraph=True, dynamic=False) if embedding.is_cuda else compute_loss
 
     def step(self, tokens: Tensor, micro: int) -> Tensor:
         """Train on ``tokens`` [sequences, context + 1] in passes of ``micro`` sequences, and return their mean loss."""

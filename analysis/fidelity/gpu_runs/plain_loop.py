@@ -24,7 +24,7 @@ def compute_error(run: Any, changes: dict[str, Any]) -> float:
 def tabulate_errors() -> Iterator[Sequence[str]]:
     yield "Passes", "Measured", "Defaults", "Software named", "Attention kernel named too"
     for run in pd.read_csv(RUNS).itertuples():
-        ways = {}, {"compute.software": run.software}, describe_software(run)
+        ways: list[dict[str, Any]] = [{}, {"compute.software": run.software}, describe_software(run)]
         yield run.id, f"{1e3 * run.pass_seconds:.1f} ms", *(f"{compute_error(run, way):+.0%}" for way in ways)
 
 
