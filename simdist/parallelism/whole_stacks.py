@@ -39,7 +39,7 @@ class WholeStacks:
         self._names = [piece.name for piece in layout.moving]
         self._shards = layout.mesh.shards
         self._precision = precision
-        self._has_large = any(layout.is_large(stack) for stack in self._stacks)
+        self._has_large = any(layout.is_large(tuple(stack)) for stack in self._stacks)
         self.records: dict[object, Any] = {}
 
     def suits(self, like: Tensor) -> bool:

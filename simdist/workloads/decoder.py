@@ -299,7 +299,7 @@ class DecoderTask(BaseDecoderTask):
         positions = params["positions.weight"]
         if positions.ndim == 2:
             return x + positions[: x.shape[1]]
-        return (x.unflatten(0, (len(positions), -1)) + positions[:, None, : x.shape[1]]).flatten(0, 1)
+        return (x.view(len(positions), -1, *x.shape[1:]) + positions[:, None, : x.shape[1]]).view(x.shape)
 
     def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
         settings = self.settings
