@@ -12,6 +12,8 @@ from simdist.errors import InputError, SimdistError
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.scenario.scenario import Scenario
 from simdist.schedules import Job
+from simdist.settings import is_built_in
+from simdist.workloads.decoder_task import BaseDecoderTask
 
 
 def review_compute_dtype(scenario: Scenario) -> list[str]:
@@ -62,6 +64,8 @@ def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
     """
     task, compute_dtype = job.task, job.precision.compute or scenario.torch_dtype
     if compute_dtype.itemsize > 2 and (task.widens_loss or task.output_dtype in (None, compute_dtype)):
+        return []
+    if isinstance(task, BaseDecoderTask) and is_built_in(task):  # it casts its logits, and a CPU's pass takes minutes
         return []
     micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
     with torch.no_grad(), task.around(micro.draw), task.provide_initial(compute_dtype) as params:

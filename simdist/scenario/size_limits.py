@@ -17,12 +17,15 @@ from simdist.settings.units import format_size
 _BYTES_PER_STEP = 1000
 
 
-def check_size(scenario: Scenario, *, planned: bool = False, hosts_workers: bool | None = None) -> None:
+def check_size(
+    scenario: Scenario, *, planned: bool = False, hosts_workers: bool | None = None, is_local: bool = True
+) -> None:
     """Check a scenario's sizes against the supported limits and this machine's memory.
 
     Args:
         planned: whether the scenario is only estimated (``simdist plan``), so that nothing is allocated or trained.
         hosts_workers: whether workers will train in this process; by default, true unless the engine is ``ray``.
+        is_local: whether the run is meant for this machine, whose memory must then hold the model.
 
     Raises:
         InputError: if a limit is exceeded. The message gives the key, the value and the limit.
@@ -58,6 +61,8 @@ def check_size(scenario: Scenario, *, planned: bool = False, hosts_workers: bool
         f"steps {scenario.steps:,}, each of which keeps a record in memory",
         "fewer steps",
     )
+    if not is_local:
+        return
     model = size.parameters * scenario.torch_dtype.itemsize
     need = MemoryNeed(model)
     # The actors of the ``ray`` engine are checked together, once they have their nodes.

@@ -159,6 +159,10 @@ class Transformers(CorpusWorkload):
             return self._build_task(self.load_config(), seed, dtype, device)
         return self.trace_module(seed, dtype)
 
+    def build_shapes(self, seed: int, dtype: torch.dtype) -> ModuleTask:
+        with MetaShapeMode():
+            return self._build_task(self.load_config(), seed, dtype, torch.device("meta"), reads_data=True)
+
     def trace_module(self, seed: int, dtype: torch.dtype, experts: int = 1) -> ModuleTask:
         """Return the task on the meta device, for one of ``experts`` expert-parallel workers."""
         config = self.load_config()
@@ -170,9 +174,9 @@ class Transformers(CorpusWorkload):
         return copy.copy(_traced[key])  # callers set attributes such as output_dtype
 
     def _build_task(
-        self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int = 1
+        self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int = 1, reads_data: bool = False
     ) -> ModuleTask:
-        if device.type == "meta":  # a dry run needs neither the corpus nor the weights
+        if device.type == "meta" and not reads_data:  # a dry run needs neither the corpus nor the weights
             text = save_tokenizer = None
         else:
             text, save_tokenizer = self._load_data(config, seed, device)

@@ -505,5 +505,9 @@ class Workload(Settings, ABC):
         only its FSDP units and :meth:`Task.initial`. Raises InputError if the data is missing, empty or too short.
         """
 
+    def build_shapes(self, seed: int, dtype: torch.dtype) -> Task:
+        """Return the task on the meta device for ``simdist check``, with its data if that needs no weights."""
+        return self.build(seed, dtype, torch.device("meta"))
+
 
 workloads: Registry[type[Workload]] = Registry("workload", hints="simdist.workloads.presets")
