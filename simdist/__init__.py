@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from simdist.engines.settings import EngineSettings as EngineSettings
     from simdist.launcher.metrics import log as log
     from simdist.optimizers.learning_rate import LearningRate as LearningRate
+    from simdist.planner.recipe import Recipe as Recipe
     from simdist.scenario import CheckpointSettings as CheckpointSettings
     from simdist.scenario import CompressionSettings as CompressionSettings
     from simdist.scenario import DiagnosticsSettings as DiagnosticsSettings
@@ -63,6 +64,7 @@ _PLACES = {
     "simdist.commands.script_entry": ("main",),
     "simdist.engines.settings": ("EngineSettings",),
     "simdist.optimizers.learning_rate": ("LearningRate",),
+    "simdist.planner.recipe": ("Recipe",),
     "simdist.scenario": (
         "CheckpointSettings",
         "CompressionSettings",

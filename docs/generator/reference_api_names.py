@@ -142,6 +142,7 @@ MEMBERS = {
     "Run": "steps ledger diagnostics summary settings scenario parameters plot retime time_to_target",
     "Scenario": "workers to_dict to_yaml from_dict",
     "MeshSettings": "shape",
+    "Recipe": "for_size size device lr_schedule rates build_workload",
     "Study": "__init__ steps ledger diagnostics summary methods time_to_target fastest report at_size folders plot "
     "retime",
     "aggregation.Aggregation": "name axes whole residuals step_pattern check takes init combine memory describe_state "

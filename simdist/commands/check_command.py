@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
+from simdist.commands.check_gpu import GpuEstimates
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.files.yaml_io import dump_yaml
-from simdist.runs.builders import assign_actor_blocks, build_job, build_task
+from simdist.planner.checked_job import SHAPES_NOTE, build_checked_job
+from simdist.runs.builders import assign_actor_blocks, build_task
 from simdist.runs.process_memory import estimate_peak_bytes
 from simdist.runs.relaunch import describe_command
 from simdist.runs.streaming_choice import enable_streaming, explain_whole_model
@@ -31,8 +34,9 @@ from simdist.settings.named_config import to_plain_data
 from simdist.settings.units import format_epochs, format_size
 from simdist.storage.arguments.masking import mask_settings
 from simdist.storage.unused_settings import drop_shared_notes
-from simdist.studies.budgets import expand_budgets, list_budget_notes
+from simdist.studies.budgets import expand_budgets, list_budget_notes, resolve_budgets
 from simdist.studies.loading import apply_quick_overrides, load_definitions
+from simdist.studies.overrides import STUDY_KEYS, override_study
 from simdist.studies.rungs import expand_rungs
 from simdist.studies.second_size import build_cluster
 from simdist.studies.settings import StudySettings, TuningSettings
@@ -41,24 +45,30 @@ from simdist.workloads.data.record_batches import RecordBatches
 from simdist.workloads.workload import Task
 
 _ALL_SETTINGS = "\n# all settings, with their defaults:\n"
+_MAX_TABLE_ROWS = 40
+#: The index of a layer in a dotted name.
+_INDEX = re.compile(r"(?<![^.])\d+(?![^.])")
 
 
-def check_command(path: str, overrides: Sequence[str], trusted: bool = False) -> str:
+def check_command(path: str, overrides: Sequence[str], trusted: bool = False, gpu: GpuEstimates | None = None) -> str:
     """Validate a scenario, sweep or study and return the text that ``simdist check`` prints.
 
     Code that a saved scenario refers to is loaded only if ``trusted`` is set. Otherwise the saved settings are returned
     unvalidated, with a list of the skipped imports.
 
+    Args:
+        gpu: receives the estimate of each run, sweep and study, with which the text then opens.
+
     Raises:
         InputError: for any problem that would stop a run before its first step.
     """
     if trusted or Path(path).suffix.lower() == ".py":
-        return _check_file(path, overrides)
+        return _check_file(path, overrides, gpu)
     with block_scenario_imports(parse_set(overrides)) as gate:
         try:
-            return _check_file(path, overrides)
+            return _check_file(path, overrides, gpu)
         except InputError:
-            if not gate.blocked or overrides:
+            if not gate.blocked or overrides or gpu:
                 raise
     names = "\n".join(f"#   {name}" for name in gate.blocked)
     return (
@@ -67,24 +77,38 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
     )
 
 
-def _check_file(path: str, overrides: Sequence[str]) -> str:
-    """Validate every scenario, sweep and study in a file or, with ``overrides``, only the one that they apply to."""
+def _check_file(path: str, overrides: Sequence[str], gpu: GpuEstimates | None) -> str:
+    """Validate the scenarios, sweeps and studies of a file, and return the first in full after all summaries."""
     if (launch := load_launch(path, parse_set(overrides))) is not None:
+        if gpu is not None:
+            raise InputError("--gpu: got a launched script, whose model is unknown; expected a scenario")
         return check_launch(launch)
-    if overrides:
-        loaded = load(path, overrides)
-        return check_sweep(loaded) if isinstance(loaded, Sweep) else check_scenario(loaded)
     text, *others = [
-        check_scenario(definition)
+        check_scenario(definition, gpu)
         if isinstance(definition, Scenario)
-        else check_sweep(definition)
+        else check_sweep(definition, gpu)
         if isinstance(definition, Sweep)
-        else check_and_format_study(definition)
-        for definition in load_definitions(path).values()
+        else check_and_format_study(definition, gpu)
+        for definition in _load_overridden(path, overrides, with_study=gpu is not None)
     ]
-    # Print the first definition in full and only the summary comments of the others.
     summaries = [one.partition(_ALL_SETTINGS)[0] for one in (text, *others)]
-    return "\n".join(summaries) + _ALL_SETTINGS + text.partition(_ALL_SETTINGS)[2]
+    return "\n".join([*(gpu.format() if gpu else ()), *summaries]) + _ALL_SETTINGS + text.partition(_ALL_SETTINGS)[2]
+
+
+def _load_overridden(path: str, overrides: Sequence[str], with_study: bool) -> list[Scenario | Sweep | StudySettings]:
+    """Return a file's definitions, or those that ``overrides`` apply to.
+
+    A study is among those if they name one of its own keys, or ``with_study``. Its grids may otherwise conflict.
+    """
+    if not overrides:
+        return [*load_definitions(path).values()]
+    changes = parse_set(overrides)
+    names_study = any(key.partition(".")[0] in {*STUDY_KEYS, "base"} - {"name"} for key in changes)
+    definitions = load_definitions(path) if with_study or names_study else {}
+    if not isinstance(study := definitions.get("study"), StudySettings):
+        return [load(path, overrides)]
+    others = [] if names_study or len(definitions) == 1 else [load(path, overrides)]
+    return [*others, override_study(study, changes)]
 
 
 def shorten_for_terminal(text: str) -> str:
@@ -128,14 +152,15 @@ def check_launch(settings: LaunchSettings) -> str:
     return _format(lines, override(settings, {"launch": mask_settings(settings.to_dict())["launch"]}).to_yaml())
 
 
-def check_scenario(scenario: Scenario) -> str:
+def check_scenario(scenario: Scenario, gpu: GpuEstimates | None = None) -> str:
     """Validate a scenario without training, and return summary comments followed by its resolved YAML.
 
     Raises:
         InputError: for any problem that would stop the run before its first step.
     """
-    task = build_task(scenario)
-    job = _check_job(scenario, task)
+    task, job = _check_job(scenario)
+    if gpu is not None:
+        gpu.add_runs("run", [scenario])
     sizes = [math.prod(param.shape) for unit in task.units for param in unit.params]
     mesh = scenario.mesh
     codecs_used = ", ".join(f"{kind} {codec}" for kind, codec in scenario.codecs.items())
@@ -146,7 +171,7 @@ def check_scenario(scenario: Scenario) -> str:
         "# settings that differ from the defaults:",
         *(f"#   {line}" for line in changes.splitlines()),
         f"# workers: {scenario.workers} ({mesh.shape})",
-        *_describe_memory(scenario, job),
+        *(_describe_memory(scenario, job) if gpu is None else ()),
         f"# codecs: {codecs_used}",
         f"# parameters: {sum(sizes):,} in {len(sizes)} tensors and {len(task.units)} units",
         *(f"#   {line}" for line in _parameter_table(task, job)),
@@ -168,9 +193,12 @@ def _describe_data(scenario: Scenario, task: Task) -> list[str]:
 def _describe_memory(scenario: Scenario, job: Job) -> list[str]:
     """Return comments that say whether workers stream the model, and how much memory each process needs."""
     is_ray = scenario.engine.name == "ray"
+    if scenario.engine.device == "cuda" and not is_ray:
+        return ["# add --gpu NAME, such as --gpu h100, for the memory and the wall hours on that GPU"]
     workers = max(map(len, assign_actor_blocks(scenario))) if is_ray else scenario.workers
     reason = explain_whole_model(scenario, job, workers)
-    if reason is None and job.task.streaming_obstacle:  # run the trial passes that the actors would run
+    if reason is None and job.task.streaming_obstacle and SHAPES_NOTE not in job.notes:
+        # Run the trial passes that the actors would run.
         reason = build_task(override(scenario, {"engine.streaming": True})).streaming_obstacle
     job = job if reason else enable_streaming(scenario, job)
     path = f"the whole model, because {reason}" if reason else "one unit at a time"
@@ -187,7 +215,7 @@ def _describe_memory(scenario: Scenario, job: Job) -> list[str]:
 def _parameter_table(task: Task, job: Job) -> list[str]:
     """Return the lines of a table that gives each parameter's shape, role, optimizer, weight decay and FSDP unit."""
     assignments = {name: assignment for assignment in job.layout().assignments for name in assignment.parameters}
-    rows = [("parameter", "shape", "role", "optimizer", "weight decay", "unit")]
+    rows: list[tuple[str, ...]] = [("parameter", "shape", "role", "optimizer", "weight decay", "unit")]
     for unit in task.units:
         for param in unit.params:
             assignment, shape = assignments.get(param.name), " x ".join(map(str, param.shape))
@@ -198,18 +226,20 @@ def _parameter_table(task: Task, job: Job) -> list[str]:
             setting = param.layout.setting
             role = param.role if setting == param.role else f"{param.role} ({setting})"
             rows.append((param.name, shape, role, rule, decay, unit.name))
+    if len(rows) > _MAX_TABLE_ROWS:  # repeated layers would scroll the summary off the screen
+        rows = [*dict.fromkeys((_INDEX.sub("*", name), *rest, _INDEX.sub("*", unit)) for name, *rest, unit in rows)]
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
-def _check_job(scenario: Scenario, task: Task | None = None) -> Job:
-    job = build_job(scenario, task or build_task(scenario))
+def _check_job(scenario: Scenario) -> tuple[Task, Job]:
+    task, job = build_checked_job(scenario)
     # Building the program checks that the schedule supports the mesh.
     scenario.schedule.build_program(job)
-    return add_transfer_notes(scenario, job)
+    return task, add_transfer_notes(scenario, job)
 
 
-def check_sweep(sweep: Sweep) -> str:
+def check_sweep(sweep: Sweep, gpu: GpuEstimates | None = None) -> str:
     """Validate every configuration of a sweep, and return the sweep as YAML with the configurations as comments."""
     sweep_points = expand_sweep(sweep)
     expand_budgets(sweep_points, sweep.budgets)
@@ -218,24 +248,30 @@ def check_sweep(sweep: Sweep) -> str:
     lines, checked = [], []
     for point in sweep_points:
         try:
-            checked.append((point.scenario, _check_job(point.scenario).notes))
+            checked.append((point.scenario, _check_job(point.scenario)[1].notes))
         except InputError as error:
             raise InputError(f"sweep point {point.name}: {error}") from None
+    if gpu is not None:
+        scenarios = [point.scenario for point in sweep_points]
+        gpu.add_runs("sweep", scenarios, resolve_budgets(sweep.budgets, scenarios))
     for point, notes in zip(sweep_points, drop_shared_notes(checked), strict=True):
         lines += [f"#   {point.name}", *(f"#     note: {note}" for note in notes)]
     return _format([f"# sweep {sweep.name}, points: {len(sweep_points)}", *dict.fromkeys(lines)], sweep.to_yaml())
 
 
-def check_and_format_study(study: StudySettings) -> str:
+def check_and_format_study(study: StudySettings, gpu: GpuEstimates | None = None) -> str:
     """Validate a study, and return it as YAML with its methods, networks and target loss as comments."""
     lines = [f"# study {study.name}, methods: {len(study.methods)}, each on seeds {', '.join(map(str, study.seeds))}"]
-    methods = check_study(resolved := resolve_study_budgets(study))
-    checked = [(method.scenario, _check_job(method.scenario).notes) for method in methods]
-    for method, notes in zip(methods, drop_shared_notes(checked), strict=True):
+    methods = check_study(resolved := resolve_study_budgets(study), from_shapes=True)
+    checked = [(method.scenario, _check_job(method.scenario)[1].notes) for method in methods]
+    own_notes = drop_shared_notes(checked)
+    shared = [note for note in own_notes[0] if all(note in notes for notes in own_notes)]
+    lines += [f"#   note: {note}" for note in shared]
+    for method, notes in zip(methods, own_notes, strict=True):
         grids = (study.tuning or TuningSettings()).grids(method.label)
         tried = "; ".join(f"{key} from {', '.join(map(value_label, values))}" for key, values in grids.items())
         lines.append(f"#   {method.label}: {tried or 'not tuned'}")
-        lines += [f"#     note: {note}" for note in notes]
+        lines += [f"#     note: {note}" for note in notes if note not in shared]
         if resolved.budgets:
             some = "those that enclose the target among " if resolved.budgets == "auto" else ""
             lines.append(f"#     budgets: {some}{', '.join(map(str, method.budget_steps))} steps")
@@ -244,12 +280,15 @@ def check_and_format_study(study: StudySettings) -> str:
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")
     target = f"loss {study.target:g}" if isinstance(study.target, float) else study.target
     lines.append(f"#   target: {target or 'chosen by the report'}")
-    for rung in expand_rungs(study) if study.rungs else ():
-        check_study(rung.study)
+    at_rungs = []
+    for rung in expand_rungs(study, from_shapes=True) if study.rungs else ():
+        at_rungs += check_study(rung.study, from_shapes=True)
         lines += [f"#   rung {note}" for note in rung.notes]
+    if gpu is not None:
+        gpu.add_study(resolved, at_rungs or methods)
     if study.quick:
         quick = apply_quick_overrides(study)
-        for reduced in [rung.study for rung in expand_rungs(quick)] if quick.rungs else [quick]:
-            check_study(reduced)
+        for reduced in [rung.study for rung in expand_rungs(quick, from_shapes=True)] if quick.rungs else [quick]:
+            check_study(reduced, from_shapes=True)
         lines.append("#   the --quick version is valid too")
     return _format(lines, study.to_yaml())

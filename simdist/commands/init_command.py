@@ -175,7 +175,7 @@ def init_command(kind: str) -> None:
         _copy_docs()
         return
     if kind not in MESHES:
-        known = [*MESHES, EXAMPLES, DOCS, *([f"--method {kind}"] if kind in METHODS else [])]
+        known = [*MESHES, "gpu", EXAMPLES, DOCS, *([f"--method {kind}"] if kind in METHODS else [])]
         raise InputError(f"got {kind!r}; expected one of {', '.join(known)}.{suggest(kind, known)}")
     replicas, shards, mesh_comment = MESHES[kind]
     imported, definitions, workload = CUSTOM_WORKLOAD if kind == "model" else BUILTIN_WORKLOAD
@@ -197,6 +197,20 @@ def init_command(kind: str) -> None:
     )
     _write_new_file(FILE, text)
     print(f"Wrote {FILE}. Run it with: python {FILE}")
+
+
+def init_gpu(size: str) -> None:
+    """Write ``scenario.py`` with a study on one GPU. Raise InputError for a bad ``size`` or if the file exists."""
+    from simdist.planner.recipe import Recipe  # the other kinds need no torch
+    from simdist.settings.units import format_count, parse_count
+
+    recipe = Recipe.for_size(size)
+    _write_new_file(
+        FILE,
+        Template((TEMPLATES / "gpu.txt").read_text(encoding="utf-8")).substitute(size=format_count(parse_count(size))),
+    )
+    print(f"Wrote {FILE}: {recipe}.")
+    print(f"Check it with: python {FILE} check{' --gpu h100' * (recipe.device == 'cuda')}")
 
 
 def init_method(kind: str) -> None:

@@ -179,6 +179,9 @@ TRACK = Annotated[
     typer.Option("--track", metavar="NAME", help="tensorboard, wandb, mlflow or trackio; repeatable."),
 ]
 QUIET = Annotated[bool, typer.Option("--quiet", help="Hide the progress bar and run summary.")]
+FIGURE_WIDTH = Annotated[
+    str | None, typer.Option("--figure-width", metavar="W", help="Size figures for a paper: column, 5.5in, 84mm.")
+]
 VERBOSE = Annotated[bool, typer.Option("--verbose", "-v", help="Also print detailed tables and notes.")]
 JSON = Annotated[bool, typer.Option("--json", help="Print only JSON on stdout.")]
 TRUST = Annotated[bool, typer.Option("--trust", help="Run code stored with a saved scenario.")]

@@ -36,6 +36,7 @@ from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import find_crossover, find_margin
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.ranking import RankedMethod, Ranking, rank_methods
+from simdist.planner.recipe import Recipe
 from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.margins import export_margin
 from simdist.reports.summary_tables.base import format_short
@@ -62,6 +63,7 @@ def compare_command(
     given: Mapping[str, Any] = {},
     multipliers: Sequence[str] = (),
     report_options: Sequence[str] = (),
+    size: str | None = None,
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure and page, and return it as plain data.
 
@@ -75,6 +77,7 @@ def compare_command(
         given: the overrides that the user has set.
         multipliers: the values of ``--multiplier``.
         report_options: the arguments with which ``simdist report`` plans the same model and cluster.
+        size: the parameters of the model that the study trains; by default, it trains a toy.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -87,6 +90,7 @@ def compare_command(
         )
     if study is not None and (study.exists() or study.suffix.lower() not in (".yaml", ".yml")):
         raise InputError(f"--study: got {str(study)!r}; expected the name of a new YAML file, such as study.yaml")
+    recipe = None if size is None else Recipe.for_size(size, tied=False)  # tables are compressed by their role
     atexit.register(gc.freeze)  # Python would otherwise spend seconds at exit on collecting the task graphs
     folders, values = read_multipliers(multipliers)
     measured = compare(folders) if folders else None
@@ -110,7 +114,7 @@ def compare_command(
         result |= export_margin(margin)
         write_json(folder / "plan.json", result)
         figure, page = write_ranking(ranking, folder, tokens, answer, [*caveats, *details])
-        study_notes = [] if study is None else _write_study(ranking, study, report_options, given, tokens)
+        study_notes = [] if study is None else _write_study(ranking, study, report_options, given, tokens, recipe)
         if ranking.real_size is not None:
             # Importing Matplotlib earlier would delay the headline.
             from simdist.reports.page.real_size_report import write_real_size_report
@@ -184,19 +188,27 @@ def _format_one_site(method: RankedMethod) -> str:
 
 
 def _write_study(
-    ranking: Ranking, path: Path, options: Sequence[str], given: Mapping[str, Any], tokens: float | None
+    ranking: Ranking,
+    path: Path,
+    options: Sequence[str],
+    given: Mapping[str, Any],
+    tokens: float | None,
+    recipe: Recipe | None,
 ) -> list[str]:
     """Write the study of the contenders, and return the lines that introduce it."""
     from simdist.planner.contenders import FILE_COMMENT, build_study
     from simdist.studies.settings import StudySettings
 
-    study = build_study(ranking, options, select_cluster_settings(given), tokens)
+    study = build_study(ranking, options, select_cluster_settings(given), tokens, recipe)
     validate_settings(StudySettings, study, "the study")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_text_atomically(path, FILE_COMMENT + dump_yaml(study))
     except OSError as error:
         raise InputError(f"--study: got {str(path)!r} ({error.strerror}); expected a writable path") from None
-    size = f"{len(study['methods'])} contenders, with {study['base']['steps']:,} steps of a toy"
-    command = f"  simdist study {shlex.quote(str(path))}"
-    return [f"To measure the tokens of {size}:", command, *study["scaled_from"]["notes"]]
+    model = "a toy" if recipe is None else f"{recipe.size} parameters"
+    size = f"{len(study['methods'])} contenders, with {study['base']['steps']:,} steps of {model}"
+    file = shlex.quote(str(path))
+    commands = [f"  simdist check {file} --gpu h100"] if recipe and recipe.device == "cuda" else []
+    commands.append(f"  simdist study {file}")
+    return [f"To measure the tokens of {size}:", *commands, *study["scaled_from"]["notes"]]

@@ -32,13 +32,13 @@ from simdist.reports.page.html_report import (
     write_figures,
     write_report,
 )
-from simdist.reports.page.report_folder import choose_report_folder
+from simdist.reports.page.report_folder import LATEX_FILE, choose_report_folder
 from simdist.reports.page.scaling_conclusion import state_scaling_conclusions
 from simdist.reports.summary_tables.base import RealSizeTableName, ReportTableName, Table
 from simdist.reports.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.reports.summary_tables.budgets import build_loss_in_time_table
 from simdist.reports.summary_tables.ladder import build_ladder_table
-from simdist.reports.summary_tables.latex_summary import paper_table
+from simdist.reports.summary_tables.latex_summary import format_main_table
 from simdist.reports.summary_tables.scaling import build_scaling_table
 from simdist.reports.summary_tables.sweep import build_sweep_tables
 from simdist.reports.summary_tables.utilization import UtilizationTable
@@ -123,8 +123,7 @@ def report_command(
     is_brief = not (verbose or latex or chosen) and _is_only_scaling(comparison)
     omitted: list[str] = []
     if latex:
-        default = build_ladder_table(comparison).latex() if comparison.rungs else paper_table(comparison)
-        texts = [default] if selected is None else [table.latex() for table in selected]
+        texts = [format_main_table(comparison)] if selected is None else [table.latex() for table in selected]
         others = f"\n% others: --table {','.join(table.name for table in all_tables)}" if selected is None else ""
         print(f"% \\usepackage{{booktabs}}{others}\n" + "\n\n".join(texts))
     elif selected is not None:
@@ -146,7 +145,7 @@ def report_command(
             [f"{len(omitted)} more {'is' if len(omitted) == 1 else 'are'} in the report, and --verbose prints all."]
         )
     if not latex and selected is None:
-        print(f"Figures: {shown(folder / 'figures')}")
+        print(f"Figures and {LATEX_FILE}: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
     return {**build_report_data(comparison, utilization), "report": shown(page)}
 

@@ -79,7 +79,7 @@ def real_size_command(
     return {**comparison.to_dict(), "scenario": shown(folder / SCENARIO), "figure": figure, "report": shown(page)}
 
 
-def answer_command(planned: StudyPlan, study: Path, verbose: bool) -> dict[str, Any]:
+def answer_command(planned: StudyPlan, study: Path, verbose: bool, figure_width: str | None = None) -> dict[str, Any]:
     """Plan a finished study's methods on the model and cluster that it was written for, and print what is fastest."""
     cluster = Scenario.from_dict(planned.cluster or {})
     folder = choose_real_size_folder([study], None, cluster.name)
@@ -87,7 +87,7 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool) -> dict[str, 
     scenarios = [cluster.to_dict(), *(run.scenario for run in measured.runs)]
     with caching_recordings(not any(map(find_references, scenarios))):
         comparison = compare_at_size(measured, cluster, planned.given, planned.tokens, trusted=True)
-    page = write_real_size_report(comparison, folder)
+    page = write_real_size_report(comparison, folder, parse_figure_width(figure_width, "--figure-width"))
     if verbose:
         print_comparison(comparison)
         print_notes(comparison.notes)
@@ -95,8 +95,10 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool) -> dict[str, 
     print(*map(wrap, lines), sep="\n")
     show_tables([build_answer_table(comparison)])
     size = format_count(comparison.measured_parameters or 0)
-    toy = f"The token multipliers come from a toy of {size} parameters, and may not hold."
-    print("", *map(wrap, [*comparison.omissions, toy]), f"Scenario: {folder / SCENARIO}", f"Report: {page}", sep="\n")
+    source = f"The token multipliers come from a model of {size} parameters, and may not hold."
+    print(
+        "", *map(wrap, [*comparison.omissions, source]), f"Scenario: {folder / SCENARIO}", f"Report: {page}", sep="\n"
+    )
     files = {"scenario": folder / SCENARIO, "figure": folder / "figures" / f"{FIGURE}.png", "report": page}
     return comparison.to_dict() | {name: str(path) for name, path in files.items()}
 

@@ -1,7 +1,7 @@
 """The study that ``simdist plan --study`` writes: the settings that could be fastest, trained on a toy.
 
 The toy supplies only token multipliers. All times are planned on the real model. ``analysis/search`` tunes the toy, and
-checks the choice against a grid.
+checks the choice against a grid. A :class:`Recipe` replaces the toy by a larger model, on which the study tunes.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from simdist.planner.family_search import FamilySearch
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import list_fixed_settings
+from simdist.planner.recipe import Recipe
 from simdist.planner.site_spans import AXES, measure_spans
 from simdist.reports.compare.planned_studies import FEW_ROUNDS
 from simdist.scenario import Scenario
@@ -46,8 +47,8 @@ _TUNED_RANK = 1 / 4
 _WORKLOAD = ByteGPT(width=64, heads=2, context=32, mlp="relu2")
 _GLOBAL_BATCH = 8
 FILE_COMMENT = """\
-# Run this file with `simdist study FILE`. It trains the contenders of `simdist plan --compare` on a toy, and multiplies
-# their planned times by the tokens that they need. Add `--set seeds=[0,1,2]` to measure the intervals.
+# Run this file with `simdist study FILE`. It trains the contenders of `simdist plan --compare` on a small model, and
+# multiplies their planned times by the tokens that they need. Add `--set seeds=[0,1,2]` to measure the intervals.
 """
 
 
@@ -101,14 +102,23 @@ def list_ladder(setting: Setting, search: FamilySearch) -> list[Setting]:
     return [one for one in ladder if search.estimate_days(one) < math.inf]
 
 
-def describe_toy_method(setting: Setting, shape: ModelShape) -> dict[str, Any]:
-    """Return a setting's overrides of the toy, for a real model of ``shape``."""
-    overrides = setting.build_overrides(shape._replace(width=_WORKLOAD.width, has_head=True))
+def _get_width_and_rates(recipe: Recipe | None) -> tuple[int, Mapping[str, float]]:
+    """Return the width of the study's model, and each optimizer's learning rate on it."""
+    if recipe is None:
+        return _WORKLOAD.width, TOY_RATES
+    # Signum's step is elementwise, like AdamW's.
+    return recipe.model.width, {"signum": recipe.rates["adamw"], **recipe.rates}
+
+
+def describe_toy_method(setting: Setting, shape: ModelShape, recipe: Recipe | None = None) -> dict[str, Any]:
+    """Return a setting's overrides of the toy, or of a recipe's model, for a real model of ``shape``."""
+    width, rates = _get_width_and_rates(recipe)
+    overrides = setting.build_overrides(shape._replace(width=width, has_head=True))
     optimizer = overrides["optimizer"]
-    rate = TOY_RATES[optimizer["name"]] * math.sqrt(_TUNED_RANK / optimizer.get("rank_fraction", _TUNED_RANK))
+    rate = rates[optimizer["name"]] * math.sqrt(_TUNED_RANK / optimizer.get("rank_fraction", _TUNED_RANK))
     optimizer["lr"] = float(f"{rate:.3g}")
     if "auxiliary" in optimizer:
-        optimizer["auxiliary"] = {**optimizer["auxiliary"], "lr": TOY_RATES["adamw"]}
+        optimizer["auxiliary"] = {**optimizer["auxiliary"], "lr": rates["adamw"]}
     if setting.knobs.every > 1:
         scenario = Scenario(workload=_WORKLOAD, optimizer=optimizer, schedule=overrides["schedule"])
         overrides |= _TOY_OUTER_MOMENTUM if scenario.to_dict()["schedule"]["outer"].get("momentum") else _TOY_OUTER_RATE
@@ -116,12 +126,17 @@ def describe_toy_method(setting: Setting, shape: ModelShape) -> dict[str, Any]:
 
 
 def build_study(
-    ranking: Ranking, options: Sequence[str] = (), given: Mapping[str, Any] = {}, tokens: float | None = None
+    ranking: Ranking,
+    options: Sequence[str] = (),
+    given: Mapping[str, Any] = {},
+    tokens: float | None = None,
+    recipe: Recipe | None = None,
 ) -> dict[str, Any]:
     """Return the study of a ranking's contenders as plain data. Each has at least :data:`FEW_ROUNDS` rounds.
 
     Args:
         options, given, tokens: see :class:`simdist.reports.compare.planned_studies.StudyPlan`.
+        recipe: the model to train in place of the toy. No rates are known for it, so every method's is tuned.
 
     Raises:
         InputError: if no workers communicate over slow links, or no method fits in memory.
@@ -145,17 +160,17 @@ def build_study(
     intervals = [*(one.knobs.every for one in settings), getattr(ranking.scenario.schedule, "every", 1) if own else 1]
     neighbors = {setting: list_ladder(setting, search) for setting in settings}
     cycle = math.lcm(*(one.knobs.every for ladder in neighbors.values() for one in ladder))
-    steps = math.ceil(max(MIN_STEPS, FEW_ROUNDS * max(intervals)) / cycle) * cycle
-    base = describe_toy(cluster) | {"steps": steps}
+    steps = math.ceil(max(recipe.steps if recipe else MIN_STEPS, FEW_ROUNDS * max(intervals)) / cycle) * cycle
+    base = describe_toy(cluster, recipe) | {"steps": steps}
     toy = Scenario.from_dict(base)
     seconds = SECONDS_PER_DAY * ranking.baseline.global_batch
     methods, planned = {}, {}
     ladders: dict[str, list[dict[str, Any]]] = {}
     for setting in settings:
-        methods[setting.name] = first = describe_toy_method(setting, search.shape)
+        methods[setting.name] = first = describe_toy_method(setting, search.shape, recipe)
         ladders[setting.name] = []
         for one in neighbors[setting]:
-            overrides = describe_toy_method(one, search.shape)
+            overrides = describe_toy_method(one, search.shape, recipe)
             real = vary_scenario(cluster, search.build_candidate(one).settings)
             values = _list_planned_values(real, vary_scenario(toy, overrides))
             # The answer keeps the outer optimizer that was measured.
@@ -166,14 +181,16 @@ def build_study(
     study = {"name": base["name"], "base": base, "methods": methods, "seeds": [0], "target": "baseline"}
     study["quick"] = {"seeds": [0]}  # fewer steps would leave too few rounds
     if own:
-        methods[OWN_METHOD] = _describe_own_method(ranking.scenario, search.shape)
+        methods[OWN_METHOD] = _describe_own_method(ranking.scenario, search.shape, recipe)
         small = vary_scenario(toy, methods[OWN_METHOD])
         planned[OWN_METHOD] = _list_planned_values(ranking.scenario, small) | {
             "optimizer.lr": ranking.scenario.optimizer.lr
         }
         ladders[OWN_METHOD] = [{"label": OWN_METHOD, "step_seconds": seconds * own.plan.count_days(1)}]
-        grid = {"optimizer.lr": [small.optimizer.lr * factor for factor in (0.5, 1, 2)]}
-        study["tuning"] = {"methods": {OWN_METHOD: grid}, "seeds": [100], "trials": 8}
+    if tuned := [label for label in methods if recipe or label == OWN_METHOD]:
+        rates = {label: vary_scenario(toy, methods[label]).optimizer.lr for label in tuned}
+        grids = {label: {"optimizer.lr": [rate * factor for factor in (0.5, 1, 2)]} for label, rate in rates.items()}
+        study["tuning"] = {"methods": grids, "seeds": [100], "trials": 8}
     notes = [
         f"The toy has {MAX_REPLICAS} {axis}, so only methods that average exactly can win with the plan's {size}."
         for axis, size in (("replicas", cluster.mesh.replicas), ("shards", spans.get("shards", 1)))
@@ -187,20 +204,21 @@ def build_study(
     return study | {"scaled_from": real_size | {"methods": planned, "cluster": cluster.to_dict()}}
 
 
-def _describe_own_method(scenario: Scenario, shape: ModelShape) -> dict[str, Any]:
+def _describe_own_method(scenario: Scenario, shape: ModelShape, recipe: Recipe | None) -> dict[str, Any]:
     """Return the user's method for the toy, with its fixed ranks at the same fraction of the width."""
     data = scenario.to_dict()
+    width, rates = _get_width_and_rates(recipe)
     # A user's class need not support the stacked engine.
     overrides = {key: data[key] for key in BASELINE} | {"engine.name": "inline"}
-    overrides["optimizer.lr"] = TOY_RATES.get(scenario.optimizer.name, scenario.optimizer.lr)
+    overrides["optimizer.lr"] = rates.get(scenario.optimizer.name, scenario.optimizer.lr)
     if data["optimizer"].get("auxiliary"):
-        overrides["optimizer.auxiliary.lr"] = TOY_RATES["adamw"]
+        overrides["optimizer.auxiliary.lr"] = rates["adamw"]
     if data["schedule"].get("outer", {}).get("momentum"):
         overrides |= _TOY_OUTER_MOMENTUM
     if scenario.schedule.sends_models:
         overrides["wire.params"] = scenario.codecs["params"]
     ranks = dict(text.split("=", 1) for text in list_fixed_settings(scenario))
-    scale = _WORKLOAD.width / shape.width
+    scale = width / shape.width
     return overrides | {key: max(1, round(scale * int(rank))) for key, rank in ranks.items() if rank.isdecimal()}
 
 
@@ -214,8 +232,8 @@ def _list_planned_values(real: Scenario, toy: Scenario) -> dict[str, Any]:
     return values
 
 
-def describe_toy(large: Scenario) -> dict[str, Any]:
-    """Return AdamW on the toy, with the plan's encodings, and a mesh that crosses the slow links alike."""
+def describe_toy(large: Scenario, recipe: Recipe | None = None) -> dict[str, Any]:
+    """Return AdamW on the toy or a recipe's model, with the plan's encodings and a mesh that crosses links alike."""
     spans = measure_spans(large)
     sizes = {
         "replicas": min(large.mesh.replicas, MAX_REPLICAS),
@@ -230,8 +248,9 @@ def describe_toy(large: Scenario) -> dict[str, Any]:
         del codecs["params"]
     if "stages" not in spans:
         codecs = {kind: name for kind, name in codecs.items() if not kind.startswith("activation")}
-    batch = max(1, _GLOBAL_BATCH // (sizes["replicas"] * sizes["shards"]))
-    workload = _WORKLOAD.model_copy(update={"depth": sizes["stages"], "batch": batch})
+    batch = max(1, (recipe.sequences if recipe else _GLOBAL_BATCH) // (sizes["replicas"] * sizes["shards"]))
+    depth = max(sizes["stages"], recipe.model.depth if recipe else 1)
+    workload = (recipe.model if recipe else _WORKLOAD).model_copy(update={"depth": depth, "batch": batch})
     accumulation = {}
     if large.accumulate_sync == "every" or spans.keys() - {"replicas"}:  # each micro-batch crosses the slow links
         accumulation = {"accumulate": min(large.accumulate, workload.batch), "accumulate_sync": large.accumulate_sync}
@@ -239,7 +258,7 @@ def describe_toy(large: Scenario) -> dict[str, Any]:
     training = large.model_dump(mode="json", include={"clip_grad_norm", "clip_grad_scope"}, exclude_defaults=True)
     if large.privacy:
         training["privacy"] = large.to_dict()["privacy"]
-    return {
+    toy = {
         "name": "scaled-study",
         "steps": MIN_STEPS,
         "workload": {"name": workload.name, **workload.model_dump(exclude_unset=True)},
@@ -253,6 +272,15 @@ def describe_toy(large: Scenario) -> dict[str, Any]:
         "network": {"topology": "sites", **_place_workers(large, sizes)},
         "evaluation": {"every": 0},
     }
+    if recipe is None:
+        return toy
+    toy |= {
+        "name": f"scaled-study-{recipe.size}",
+        "optimizer": {"name": "adamw", "lr": recipe.rates["adamw"]},
+        "lr_schedule": recipe.lr_schedule.model_dump(exclude_unset=True),
+    }
+    on_gpu = {"engine": {"device": "cuda"}, "precision": {"param_dtype": "bfloat16"}}
+    return toy | on_gpu if recipe.device == "cuda" else toy
 
 
 def _place_workers(large: Scenario, sizes: dict[str, int]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from simdist.reports.compare.comparison import compare
 from simdist.reports.compare.planned_studies import LadderStep
 from simdist.reports.compare.token_multipliers import measure_token_multipliers
+from simdist.scenario.overrides import override
 from simdist.storage.sweep_order import read_optional_yaml
 from simdist.studies.loading import STUDY_FILE
 from simdist.studies.settings import StudySettings
@@ -47,16 +48,23 @@ def choose_next_methods(study: StudySettings, out: Path) -> list[str]:
 
 
 def add_neighbors(study: StudySettings, labels: Collection[str]) -> StudySettings:
-    """Return a study that also trains the steps of its ladders with these labels, each like its contender."""
+    """Return a study that also trains the steps of its ladders with these labels, each tuned like its contender."""
     ladders = study.scaled_from.ladders if study.scaled_from else {}
-    added = {
-        step.label: {**study.methods[contender], **step.changes}
+    steps = {
+        step.label: (contender, step)
         for contender, ladder in ladders.items()
         for step in ladder
         if contender in study.methods and step.label not in study.methods
     }
-    methods = {label: added[label] for label in labels if label in added}
-    return study.model_copy(update={"methods": {**study.methods, **methods}})
+    methods, tuning = dict(study.methods), study.tuning
+    for contender, step in (steps[label] for label in labels if label in steps):
+        methods[step.label] = {**methods[contender], **step.changes}
+        if tuning and (grids := tuning.methods.get(contender)):
+            if "optimizer.lr" in grids:  # another rank starts at another rate
+                old, new = (override(study.base, methods[label]).optimizer.lr for label in (contender, step.label))
+                grids = {**grids, "optimizer.lr": [float(f"{rate * new / old:.4g}") for rate in grids["optimizer.lr"]]}
+            tuning = tuning.model_copy(update={"methods": {**tuning.methods, step.label: grids}})
+    return study.model_copy(update={"methods": methods, "tuning": tuning})
 
 
 def add_stored_neighbors(study: StudySettings, out: Path) -> StudySettings:

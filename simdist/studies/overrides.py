@@ -13,7 +13,7 @@ from simdist.scenario.validation_errors import validate_settings
 from simdist.settings.named_config import to_plain_data
 from simdist.studies.settings import StudySettings, TuningSettings
 
-_STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets", "rungs")
+STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets", "rungs")
 
 
 def override_study(
@@ -39,7 +39,7 @@ def override_study(
     data = {**to_plain_data(study, KINDS), "base": study.base, "methods": study.methods}
     fixed = {}
     for key, value in changes.items():
-        if key.partition(".")[0] not in _STUDY_KEYS:
+        if key.partition(".")[0] not in STUDY_KEYS:
             fixed[key.removeprefix("base.")] = value
             continue
         # The keys of a grid are dotted themselves.

@@ -56,8 +56,15 @@ def rehearse(study: StudySettings, methods: Sequence[Candidate], launch: Launche
     Raises:
         InputError: if a method fails.
     """
+    return estimate_study(study, methods, _run_dry(study, methods, launch))
+
+
+def estimate_study(
+    study: StudySettings, methods: Sequence[Candidate], times: Sequence[tuple[float, float]]
+) -> StudyEstimate:
+    """Return a study's total cost, given each method's wall seconds for a trial and for a final run at budget 1."""
     runs, seconds = [0, 0], [0.0, 0.0]
-    for method, (trial, reported) in zip(methods, _run_dry(study, methods, launch), strict=True):
+    for method, (trial, reported) in zip(methods, times, strict=True):
         counts = (0, 0) if method.search is None else method.search.run_count_range
         for bound, scaled in enumerate(bound_budgets(method.scenario, study.budgets)):
             final = reported * count_trained_steps(scaled) / method.scenario.steps

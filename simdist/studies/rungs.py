@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from functools import partial
 from itertools import combinations
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.planner.checked_job import build_checked_job, count_parameters
 from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.builders import build_task
 from simdist.runs.sweep.naming import folder_name
@@ -46,21 +48,25 @@ class RungStudy:
     notes: Sequence[str]
 
 
-def expand_rungs(study: StudySettings) -> list[RungStudy]:
+def expand_rungs(study: StudySettings, from_shapes: bool = False) -> list[RungStudy]:
     """Return the study of each rung, in the order given.
+
+    Args:
+        from_shapes: see :func:`simdist.studies.tuning.build_candidates`.
 
     Raises:
         InputError: if a rung is invalid, repeats another, or cannot keep the global batch.
     """
     tuning = study.tuning or TuningSettings()
     originals = {str(point.scenario.label): point.scenario for point in expand_sweep(study.untuned)}
-    sizes = {label: inspect_model(_measure_size, scenario) for label, scenario in originals.items()}
+    measure = partial(inspect_model, partial(_measure_size, from_shapes))
+    sizes = {label: measure(scenario) for label, scenario in originals.items()}
     keys = dict.fromkeys(key for rung in study.rungs for key in rung)
     rungs: list[RungStudy] = []
     for rung in study.rungs:
         name = folder_name(to_plain_data(rung, KINDS)) if rung else "base"
         try:
-            changes, notes = _scale_methods(study, originals, sizes, rung)
+            changes, notes = _scale_methods(study, originals, sizes, rung, measure)
             _check_methods_stay_distinct(originals, changes)
             for label in originals:
                 if tuned := sorted(changes[label].keys() & tuning.grids(label).keys()):
@@ -92,13 +98,14 @@ def _scale_methods(
     originals: Mapping[str, Scenario],
     sizes: Mapping[str, tuple[int, float, str]],
     rung: Mapping[str, Any],
+    measure: Callable[[Scenario], tuple[int, float, str]],
 ) -> tuple[dict[str, dict[str, Any]], list[str]]:
     """Return each method's overrides at a rung, and notes for the user."""
     changes, notes = _assign_settings(study, originals, {key: rung[key] for key in rung if key != "steps"})
     for label, scenario in originals.items():
         if not any(key in rung for key in _BATCH_KEYS):
             changes[label] |= _keep_global_batch(scenario, override(scenario, changes[label]))
-    scaled = {label: inspect_model(_measure_size, override(one, changes[label])) for label, one in originals.items()}
+    scaled = {label: measure(override(one, changes[label])) for label, one in originals.items()}
     # All methods follow the baseline's parameters, so that those which saw equal tokens still do.
     baseline = next(iter(originals))
     parameters, batch, unit = scaled[baseline]
@@ -172,11 +179,10 @@ def _keep_global_batch(original: Scenario, changed: Scenario) -> dict[str, int]:
     )
 
 
-def _measure_size(scenario: Scenario) -> tuple[int, float, str]:
+def _measure_size(from_shapes: bool, scenario: Scenario) -> tuple[int, float, str]:
     """Return the number of parameters, and the size and unit of the global batch."""
-    task = build_task(scenario, hosts_workers=False)
-    parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
-    return parameters, task.samples_per_step * count_micro_batches(scenario), task.unit
+    task = build_checked_job(scenario)[0] if from_shapes else build_task(scenario, hosts_workers=False)
+    return count_parameters(task), task.samples_per_step * count_micro_batches(scenario), task.unit
 
 
 def _count_rounds(scenario: Scenario, budgets: tuple[float, ...]) -> list[int]:

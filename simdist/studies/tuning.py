@@ -19,6 +19,7 @@ from typing import Any
 
 from simdist.errors import InputError, RunError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
+from simdist.planner.checked_job import build_checked_job
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
@@ -86,17 +87,24 @@ class Candidate:
                 )
 
 
-def _check_program(scenario: Scenario) -> Sequence[Any]:
+def _check_program(from_shapes: bool, scenario: Scenario) -> Sequence[Any]:
     """Raise InputError unless the scenario's program can be built, and return its model's units."""
-    task = build_task(scenario, hosts_workers=False)
-    scenario.schedule.build_program(build_job(scenario, task))
+    if from_shapes:
+        task, job = build_checked_job(scenario)
+    else:
+        task = build_task(scenario, hosts_workers=False)
+        job = build_job(scenario, task)
+    scenario.schedule.build_program(job)
     return task.units
 
 
 def build_candidates(
-    base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings
+    base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuning: TuningSettings, from_shapes: bool = False
 ) -> list[Candidate]:
     """Validate each method and its hyperparameter grids, and return one ready-to-tune ``Candidate`` per method.
+
+    Args:
+        from_shapes: whether to build the models as ``simdist check`` does, because nothing will be trained.
 
     Raises:
         InputError: if a method or one of its grids is invalid.
@@ -114,7 +122,7 @@ def build_candidates(
             # Apply the first grid values too: a required key such as the learning rate may be set only by a grid.
             scenario = override(base, {**keys, **{key: values[0] for key, values in over.items()}, LABEL: label})
             pin_user_code({**scenario.to_dict(), "grids": to_plain_data(over, KINDS)})
-            built = inspect_model(_check_program, scenario)
+            built = inspect_model(partial(_check_program, from_shapes), scenario)
             grids = {}
             for key, values in over.items():
                 # Changing the workload changes the parameters, so the existing units do not apply.

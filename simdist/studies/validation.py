@@ -42,13 +42,16 @@ def resolve_study_budgets(study: StudySettings, out: Path | None = None) -> Stud
     return study.model_copy(update={"budgets": budgets})
 
 
-def check_study(study: StudySettings) -> list[Candidate]:
+def check_study(study: StudySettings, from_shapes: bool = False) -> list[Candidate]:
     """Check that each method of a study can be trained and then simulated on its networks; return the methods.
+
+    Args:
+        from_shapes: see :func:`simdist.studies.tuning.build_candidates`.
 
     Raises:
         InputError: if a method, grid, network or budget is invalid.
     """
-    methods = build_candidates(study.base, study.methods, study.tuning or TuningSettings())
+    methods = build_candidates(study.base, study.methods, study.tuning or TuningSettings(), from_shapes)
     for method in methods:
         try:
             _check_networks(method.scenario, study.networks)

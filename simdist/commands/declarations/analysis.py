@@ -63,7 +63,7 @@ class _PlanCommand(GroupedCommand):
         "Model and training": "--model --tokens --set --over --best-layout",
         "Cluster": "--sites --gpus-per-site --site --cluster --link --network",
         "Measured speed": "--measured --measured-on",
-        "Ranking of methods": "--compare --utilization --multiplier --study",
+        "Ranking of methods": "--compare --utilization --multiplier --study --size",
         "Loss curve": "--losses --loss-run --loss-column --train-loss-column --step-column --token-column "
         "--step-scale --token-scale --loss-pattern",
         "Output": "--out --engine --verbose --json",
@@ -110,6 +110,9 @@ def plan(
     study: Annotated[
         Path | None, typer.Option("--study", metavar="FILE", help="Write a small study of the methods' convergence.")
     ] = None,
+    size: Annotated[
+        str | None, typer.Option("--size", metavar="N", help="The parameters of the study's model, such as 30M.")
+    ] = None,
     over: Annotated[
         list[str] | None,
         typer.Option("--over", metavar="KEY=V1,V2,...", help="Plan each value, without training; repeatable."),
@@ -136,6 +139,8 @@ def plan(
     ] = None,
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
+    if size is not None and study is None:
+        raise InputError(f"--size: got {size!r}, which sets the model of a study; expected --study FILE with it")
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     changes = prepend_network(network, changes, over)
     if other_model is not None:
@@ -185,7 +190,7 @@ def plan(
         again = list_report_options(model, pairs, changes)
         given = parse_set(changes)
         return compare_command(
-            points, budget, utilization, out, study, layout.names, verbose, given, multiplier or (), again
+            points, budget, utilization, out, study, layout.names, verbose, given, multiplier or (), again, size
         )
 
 
@@ -226,9 +231,7 @@ def report(
     ] = None,
     verbose: options.VERBOSE = False,
     as_json: options.JSON = False,
-    figure_width: Annotated[
-        str | None, typer.Option("--figure-width", metavar="W", help="Size figures for a paper: column, 5.5in, 84mm.")
-    ] = None,
+    figure_width: options.FIGURE_WIDTH = None,
     figure: Annotated[
         str | None, typer.Option("--figure", metavar="NAME,...", help="Write only these figures.")
     ] = None,

@@ -18,12 +18,17 @@ from simdist.errors import InputError
 app = typer.Typer()
 
 
-@app.command(epilog=example("simdist init", "simdist init --method compression"))
+@app.command(epilog=example("simdist init", "simdist init gpu --size 30M", "simdist init --method compression"))
 @handle_output
 def init(
     kind: Annotated[
         str | None,
-        typer.Argument(metavar="KIND", help="hsdp (default), ddp, fsdp, model (your own nn.Module), examples or docs."),
+        typer.Argument(
+            metavar="KIND", help="hsdp (default), ddp, fsdp, model (your own nn.Module), gpu, examples or docs."
+        ),
+    ] = None,
+    size: Annotated[
+        str | None, typer.Option("--size", metavar="N", help="With gpu, the number of parameters; 124M by default.")
     ] = None,
     method: Annotated[
         str | None,
@@ -32,11 +37,16 @@ def init(
 ) -> None:
     """Write a commented scenario.py into this folder.
 
-    "examples" copies the example scenarios and "docs" the documentation. Existing files are never overwritten.
+    "gpu" is a study at real scale on one GPU. "examples" copies the example scenarios and "docs" the documentation.
+    Existing files are never overwritten.
     """
-    from simdist.commands.init_command import init_command, init_method
+    from simdist.commands.init_command import init_command, init_gpu, init_method
 
-    if method is None:
+    if kind == "gpu" and method is None:
+        init_gpu("124M" if size is None else size)
+    elif size is not None:
+        raise InputError(f"--size: got {size!r}, which applies only to `simdist init gpu`; expected no --size")
+    elif method is None:
         init_command("hsdp" if kind is None else kind)
     elif kind is None:
         init_method(method)
@@ -44,29 +54,35 @@ def init(
         raise InputError(f"--method: got it together with {kind!r}; expected only one of them")
 
 
-@app.command(epilog=example("simdist check scenario.py --set mesh.shards=8"))
+@app.command(epilog=example("simdist check scenario.py --set mesh.shards=8", "simdist check scenario.py --gpu h100"))
 @handle_output
 def check(
     scenario: options.SCENARIO,
     changes: options.SET = None,
     network: options.NETWORK = None,
     engine: options.ENGINE = None,
+    gpu: Annotated[
+        str | None, typer.Option("--gpu", metavar="NAME", help="Estimate the wall hours and memory on this GPU.")
+    ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Print all settings in a terminal too.")] = False,
     as_json: options.JSON = False,
     trust: Annotated[bool, typer.Option("--trust", help="Load code stored with a saved scenario.")] = False,
 ) -> dict[str, Any]:
     """Validate a scenario and summarize it. A file or pipe also gets all settings.
 
-    Without --set, the file's sweep() and study() are validated too. Code named by a YAML file or run folder is loaded
-    only with --trust; otherwise the saved settings are printed.
+    It needs no GPU, and checks a large model from its shapes. Without --set, the file's sweep() and study() are
+    validated too. Code named by a YAML file or run folder is loaded only with --trust; otherwise the saved settings are
+    printed.
     """
     from simdist.commands.check_command import check_command, shorten_for_terminal
+    from simdist.commands.check_gpu import GpuEstimates
     from simdist.files.yaml_io import parse_yaml
 
-    text = check_command(scenario, collect_overrides(prepend_network(network, changes), engine), trust)
+    estimates = None if gpu is None else GpuEstimates(gpu)
+    text = check_command(scenario, collect_overrides(prepend_network(network, changes), engine), trust, estimates)
     typer.echo(shorten_for_terminal(text) if sys.stdout.isatty() and not verbose else text)
     found: dict[str, Any] = parse_yaml(text, "the scenario")
-    return found
+    return found if estimates is None else {"estimates": estimates.rows, **found}
 
 
 @app.command(epilog=example("simdist calibrate iperf3.txt ping.txt --out network.yaml"))

@@ -295,6 +295,7 @@ def study(
     verbose: options.VERBOSE = False,
     as_json: options.JSON = False,
     trust: options.TRUST = False,
+    figure_width: options.FIGURE_WIDTH = None,
 ) -> dict[str, Any]:
     """Tune methods, compare them on fresh seeds, and report.
 
@@ -315,9 +316,8 @@ def study(
     with _open_source(file, [overrides, networks, track], trust):
         resolved = override_study(load_study(file, quick=quick), overrides, placement, networks)
         folder = out or find_study_folder(file, quick=quick)
-        return study_command(
-            resolved, folder, SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
-        )
+        execution = SweepOptions(parallel, ray_address, track or (), quiet, as_json, verbose)
+        return study_command(resolved, folder, execution, figure_width)
 
 
 @contextmanager

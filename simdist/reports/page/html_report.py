@@ -47,7 +47,14 @@ from simdist.reports.page.headline import (
     build_headline_table,
     state_conclusion,
 )
-from simdist.reports.page.report_folder import FIGURES, PAGE, add_figures, choose_rung_folder, replace_report
+from simdist.reports.page.report_folder import (
+    FIGURES,
+    LATEX_FILE,
+    PAGE,
+    add_figures,
+    choose_rung_folder,
+    replace_report,
+)
 from simdist.reports.page.scaling_conclusion import build_scaling_conclusions
 from simdist.reports.page.template_loader import load_template
 from simdist.reports.summary_tables.alternatives import AS_STATED, build_fastest_table
@@ -67,6 +74,7 @@ from simdist.reports.summary_tables.comparison import (
     winners_table,
 )
 from simdist.reports.summary_tables.ladder import build_ladder_table, describe_order, export_by_rung, stack_tables
+from simdist.reports.summary_tables.latex_summary import format_main_table
 from simdist.reports.summary_tables.losses_in_time import build_loss_by_bandwidth_table
 from simdist.reports.summary_tables.partition import partition_table
 from simdist.reports.summary_tables.runs import run_table
@@ -109,7 +117,7 @@ def write_report(
     figure_width: float | None = None,
     exports: Mapping[Path, bytes] = {},
 ) -> Path:
-    """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
+    """Write ``report.html`` and ``figures/`` (with its tables) to a folder; return the report's path.
 
     With several rungs, the page shows the largest, and links to those of the others in ``rungs/NAME``.
 
@@ -140,6 +148,7 @@ def _build_files(
         files |= name_figure_files({SHARED_FIGURE: rendered["time_vs_bandwidth"]}, folder)
     tables = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
     texts = {"tables.md": "\n".join(tables), **(used.format_files() if used.rows else {})}
+    texts[LATEX_FILE] = f"% \\usepackage{{booktabs}}\n{format_main_table(comparison)}\n"
     files |= {folder / FIGURES / name: text.encode() for name, text in texts.items()}
     return files | {folder / PAGE: _render(comparison, used, figures, embed_figures(rendered), folder).encode()}
 

@@ -17,7 +17,7 @@ from simdist.reports.figures.print_width import drawing_for_width, fit_to_width
 from simdist.reports.figures.real_size import assign_choice_styles, plot_real_size
 from simdist.reports.figures.report_figure import ReportFigure
 from simdist.reports.page.html_report import embed_figures, name_figure_files, render_figures
-from simdist.reports.page.report_folder import PAGE, choose_report_folder, replace_report
+from simdist.reports.page.report_folder import FIGURES, LATEX_FILE, PAGE, choose_report_folder, replace_report
 from simdist.reports.page.template_loader import load_template
 from simdist.reports.summary_tables.base import (
     SIZE_SCALES,
@@ -135,6 +135,8 @@ def write_real_size_report(
         get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
     )
     files = {**name_figure_files(rendered, folder), folder / PAGE: text.encode()}
+    latex = f"% \\usepackage{{booktabs}}\n{build_real_size_table(comparison).latex()}\n"
+    files[folder / FIGURES / LATEX_FILE] = latex.encode()
     if comparison.scenarios:
         files[folder / SCENARIO] = format_fastest_scenario(comparison).encode()
     return replace_report(folder, files, exports)

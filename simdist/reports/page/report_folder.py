@@ -18,6 +18,8 @@ from simdist.storage.output_folder import lock_folder
 
 PAGE = "report.html"
 FIGURES = "figures"
+#: The table that ``--latex`` prints, which every report keeps beside its figures.
+LATEX_FILE = "paper_table.tex"
 #: Seconds to wait for the folder's lock. Another report holds it for less; a command that trains, for much longer.
 LOCK_SECONDS = 5.0
 
@@ -28,7 +30,7 @@ _PLACEHOLDER = (
 )
 _FIGURE_SUFFIXES = ("png", "svg", "pdf")
 _USUAL_FIGURES = (*FIGURE_BUILDERS, SHARED_FIGURE, "computing_vs_bandwidth")
-_TABLE_FILES = ("tables.md", "bandwidths.md", "utilisation.csv", "step_vs_bandwidth.csv")
+_TABLE_FILES = (LATEX_FILE, "tables.md", "bandwidths.md", "utilisation.csv", "step_vs_bandwidth.csv")
 
 
 def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:

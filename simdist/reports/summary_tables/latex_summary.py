@@ -15,7 +15,13 @@ from simdist.reports.compare.verdict import Verdict
 from simdist.reports.page.experiment_summary import summarize_assumptions
 from simdist.reports.summary_tables.base import SIZE_SCALES, TIME_SCALES, choose_common_unit, format_short, mean_cell
 from simdist.reports.summary_tables.comparison import describe_one_site
+from simdist.reports.summary_tables.ladder import build_ladder_table
 from simdist.reports.summary_tables.privacy import build_epsilon_cells
+
+
+def format_main_table(comparison: Comparison) -> str:
+    """Return the LaTeX table that stands for a report: that of its rungs, or else :func:`paper_table`."""
+    return build_ladder_table(comparison).latex() if comparison.rungs else paper_table(comparison)
 
 
 def paper_table(comparison: Comparison) -> str:
