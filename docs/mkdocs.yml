@@ -44,7 +44,8 @@ nav:
           - docs/time_details.md
           - docs/collectives.md
           - docs/costs.md
-  - 3. Scale out:
+  - 3. Scale up or out:
+      - docs/one_gpu.md
       - docs/cluster.md
       - Reference:
           - docs/cluster_reference.md

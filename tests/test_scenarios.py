@@ -61,6 +61,10 @@ SMALLER: dict[str, list[str]] = {
     "four_shards": [*SMALL_GPT, "optimizer.rank=4"],
     "fsdp_optimizers": [*SMALL_GPT, "workload.validation_batches=2"],
     "optimizers_study": [*SMALL_GPT, "workload.validation_batches=2"],
+    "orth_dion_paper": [
+        *(*SMALL_GPT, "workload.kv_heads=2", "workload.hidden=16", "workload.vocabulary=256", "workload.corpus=stdlib"),
+        *("workload.validation_batches=2", "optimizer.rank=4", "engine.device=cpu", "dtype=float32"),
+    ],
     "orth_dion_ranks": [*SMALL_GPT, "workload.tokenizer=null"],
     # one worker alone would send nothing
     "orth_dion_verdict": [*SMALL_GPT, "mesh.shards=2"],

@@ -193,7 +193,7 @@ def _write_study(
     options: Sequence[str],
     given: Mapping[str, Any],
     tokens: float | None,
-    recipe: Recipe | None,
+    recipe: Recipe | None = None,
 ) -> list[str]:
     """Write the study of the contenders, and return the lines that introduce it."""
     from simdist.planner.contenders import FILE_COMMENT, build_study

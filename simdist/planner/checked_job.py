@@ -59,7 +59,7 @@ def _build_without_fineweb(scenario: Scenario) -> tuple[Task, Job]:
         )
     task = configure_task(scenario, build_workload(scenario, META))
     job = build_job(scenario, task, planned=scenario.privacy is not None)  # an epsilon needs the size of the data
-    tokens = format_count(scenario.steps * count_micro_batches(scenario) * task.samples_per_step)
+    tokens = format_count(scenario.steps * count_micro_batches(scenario) * task.counted[0])
     note = f"FineWeb was not read; the run trains on {tokens} of its tokens, and downloads them (extra 'fineweb')"
     return task, replace(job, notes=(*job.notes, note))
 

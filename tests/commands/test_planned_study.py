@@ -44,10 +44,11 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     assert (len(asked), f"Adding {neighbor}." in " ".join((printed + errors).split())) == (2, True)
     folder = Path("runs/scaled-study")
     scenario = folder / "gpt2-124m/fastest.yaml"
-    *_, toy, file, page = printed.splitlines()
-    assert ("toy" in toy, file, Path(page.split()[-1]).is_file()) == (True, f"Scenario: {scenario}", True)
+    *_, source, file, page = printed.splitlines()
+    assert ("from a model of" in source, file, Path(page.split()[-1]).is_file()) == (True, f"Scenario: {scenario}", True)
     assert all(f"\n{name}" in printed for name in ("AdamW ", "Orth-Dion", "Streaming Muon"))
     assert "one site alone" in printed
+    assert "Streaming Muon" in (folder / "gpt2-124m/figures/paper_table.tex").read_text()
 
     finished = {path: path.stat().st_mtime_ns for path in folder.glob("runs/*/steps.parquet")}
     status, printed, errors = call(*command, "--json")

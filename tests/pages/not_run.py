@@ -18,6 +18,7 @@ NOT_RUN = {
     "simdist run scenarios/four_shards.py --engine ray --ray-address": "needs that cluster",
     "simdist report runs/my-optimizer-study": "needs minutes of tuning first; tests/studies has a smaller study",
     "simdist study study.yaml": "trains for minutes; tests/commands/test_planned_study.py has a shorter one",
+    "simdist study scenario.py --figure-width": "needs a GPU; tests/commands/test_one_gpu.py has the smallest size",
     "simdist launch --shapes-only": "takes a minute; make bench runs this script",
     "simdist plan scenarios/compression_at_scale.py": "plans thousands of workers for minutes",
     "simdist retime runs/compression_at_scale/": "prices these plans",

@@ -352,3 +352,22 @@ def test_the_report_at_real_size_plans_the_plans_rank_and_names_what_it_does_not
     )
     assert all(sentence in comparison.conclusion for sentence in (diverged, missed, few, note))
     assert "equal tokens" in comparison.conclusion.splitlines()[0]
+
+
+@pytest.mark.parametrize(("size", "device", "dtype"), [("30M", "cuda", "bfloat16"), ("1M", "cpu", "float32")])
+def test_a_sized_study_trains_the_recipe_and_tunes_every_method_and_neighbor_alike(size, device, dtype):
+    recipe = simdist.Recipe.for_size(size, tied=False)
+    ranked = rank({"MuLoCo (every 8, 2-bit)": 1.0} | REFERENCES)
+    study = simdist.StudySettings(**build_study(ranked, recipe=recipe))
+    base = study.base
+    assert (base.workload, base.lr_schedule) == (recipe.build_workload(2), recipe.lr_schedule)
+    assert (base.engine.device, base.computes_in) == (device, dtype)
+    assert 0 <= base.steps - max(recipe.steps, 800) < 48
+    whole = add_neighbors(study, [step.label for ladder in study.scaled_from.ladders.values() for step in ladder])
+    methods = {label: vary_scenario(base, keys) for label, keys in whole.methods.items()}
+    for label, method in methods.items():
+        rate = method.optimizer.lr
+        assert whole.tuning.grids(label) == {"optimizer.lr": pytest.approx([rate / 2, rate, 2 * rate])}
+    rates = [methods[label].optimizer.lr for label in ("AdamW", LOW_RANK, "Orth-Dion (rank 1/8, 4-bit)")]
+    assert rates == [recipe.rates["adamw"], 0.04, 0.0283]
+    assert methods[LOW_RANK].to_dict()["compression"]["replicas"]["groups"]["head"]["rank"] == recipe.model.width // 64

@@ -233,7 +233,8 @@ def test_networks_that_do_not_join_the_workers(call: Call, scenario: str, tmp_pa
 
 def test_cuda_where_there_is_none(call: Call, scenario: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    expect(call("check", scenario, "--set=engine.device=cuda"), "engine.device: got 'cuda'", "expected 'cpu'")
+    assert call("check", scenario, "--set=engine.device=cuda") == (0, "")
+    expect(call("run", scenario, "--set=engine.device=cuda"), "engine.device: got 'cuda'", "expected 'cpu'")
 
 
 def test_stacked_engines_reject_schedules_that_depend_on_timing(call: Call, scenario: str, tmp_path: Path) -> None:
