@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from simdist.errors import InputError
-from simdist.optimizers.learning_rate import LearningRate
+from simdist.schedules import LearningRate
 from simdist.settings.units import format_count, parse_count
 from simdist.workloads.decoder import Decoder
 
