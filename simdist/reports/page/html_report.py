@@ -148,7 +148,7 @@ def _build_files(
         files |= name_figure_files({SHARED_FIGURE: rendered["time_vs_bandwidth"]}, folder)
     tables = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
     texts = {"tables.md": "\n".join(tables), **(used.format_files() if used.rows else {})}
-    texts[LATEX_FILE] = f"% \\usepackage{{booktabs}}\n{format_main_table(comparison)}\n"
+    texts[LATEX_FILE] = f"% \\usepackage{{booktabs}}\n{format_main_table(comparison)}"
     files |= {folder / FIGURES / name: text.encode() for name, text in texts.items()}
     return files | {folder / PAGE: _render(comparison, used, figures, embed_figures(rendered), folder).encode()}
 

@@ -135,7 +135,7 @@ def write_real_size_report(
         get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
     )
     files = {**name_figure_files(rendered, folder), folder / PAGE: text.encode()}
-    latex = f"% \\usepackage{{booktabs}}\n{build_real_size_table(comparison).latex()}\n"
+    latex = f"% \\usepackage{{booktabs}}\n{build_real_size_table(comparison).latex()}"
     files[folder / FIGURES / LATEX_FILE] = latex.encode()
     if comparison.scenarios:
         files[folder / SCENARIO] = format_fastest_scenario(comparison).encode()
