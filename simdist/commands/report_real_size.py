@@ -96,9 +96,8 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool, figure_width:
     show_tables([build_answer_table(comparison)])
     size = format_count(comparison.measured_parameters or 0)
     source = f"The token multipliers come from a model of {size} parameters, and may not hold."
-    print(
-        "", *map(wrap, [*comparison.omissions, source]), f"Scenario: {folder / SCENARIO}", f"Report: {page}", sep="\n"
-    )
+    print("", *map(wrap, [*comparison.omissions, source]), sep="\n")
+    print(f"Scenario: {folder / SCENARIO}\nReport: {page}")
     files = {"scenario": folder / SCENARIO, "figure": folder / "figures" / f"{FIGURE}.png", "report": page}
     return comparison.to_dict() | {name: str(path) for name, path in files.items()}
 
