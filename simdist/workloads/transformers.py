@@ -174,7 +174,13 @@ class Transformers(CorpusWorkload):
         return copy.copy(_traced[key])  # callers set attributes such as output_dtype
 
     def _build_task(
-        self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int = 1, reads_data: bool = False
+        self,
+        config: Any,
+        seed: int,
+        dtype: torch.dtype,
+        device: torch.device,
+        experts: int = 1,
+        reads_data: bool = False,
     ) -> ModuleTask:
         if device.type == "meta" and not reads_data:  # a dry run needs neither the corpus nor the weights
             text = save_tokenizer = None

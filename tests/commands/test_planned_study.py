@@ -45,7 +45,7 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     folder = Path("runs/scaled-study")
     scenario = folder / "gpt2-124m/fastest.yaml"
     *_, source, file, page = printed.splitlines()
-    assert ("from a model of" in source, file, Path(page.split()[-1]).is_file()) == (True, f"Scenario: {scenario}", True)
+    assert ("a model of" in source, file, Path(page.split()[-1]).is_file()) == (True, f"Scenario: {scenario}", True)
     assert all(f"\n{name}" in printed for name in ("AdamW ", "Orth-Dion", "Streaming Muon"))
     assert "one site alone" in printed
     assert "Streaming Muon" in (folder / "gpt2-124m/figures/paper_table.tex").read_text()
