@@ -45,6 +45,10 @@ class Window(NamedTuple):
         """Return the mean step of the median period, given a value for each step."""
         return statistics.median(self.average_periods(values))
 
+    def find_skew(self, starts: Sequence[Sequence[float]]) -> float:
+        """Return the seconds between the first and the last rank, given when each rank starts each step."""
+        return self.summarize([max(times) - min(times) for times in zip(*starts, strict=True)])
+
 
 def find_window(scenario: Scenario, job: Job, periods: int) -> Window:
     """Return the steps that cover the method's start-up and ``periods`` of its periods."""
@@ -67,14 +71,19 @@ def _select_device(scenario: Scenario) -> dict[str, Any]:
     return scenario.compute.model_dump(include={"device", "peak_flops", "peak_memory"}, exclude_defaults=True)
 
 
-def match_job_schedule(scenario: Scenario) -> dict[str, Any]:
-    """Return the overrides under which the simulation sends its messages when the real job does."""
+def match_job_schedule(scenario: Scenario, skew_seconds: float | None = None) -> dict[str, Any]:
+    """Return the overrides under which the simulation sends its messages when the real job does.
+
+    ``skew_seconds`` is how far local steps let gloo's ranks drift apart. Above the latency, it slows an all-to-all.
+    """
+    changes: dict[str, Any] = {}
+    if skew_seconds is not None:
+        changes["network.collectives"] = f"gloo(apart={skew_seconds:.2g})"
     mesh = scenario.mesh
     has_streams = scenario.engine.device == "cuda" and mesh.shards > 1
     syncs_every_step = mesh.replicas > 1 and not scenario.schedule.differs
     if sends_buckets(scenario):
-        return {} if has_streams or mesh.shards == 1 else {"overlap.prefetch": 0}
-    changes: dict[str, Any] = {}
+        return changes if has_streams or mesh.shards == 1 else changes | {"overlap.prefetch": 0}
     if scenario.overlap.policy != (policy := "fsdp" if has_streams else "none"):
         changes["overlap.policy"] = policy
     if syncs_every_step and mesh.gradient_sync != "once":

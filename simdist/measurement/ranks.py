@@ -70,6 +70,14 @@ class Placement(NamedTuple):
     address: str = _TORCHRUN_ADDRESS
 
 
+class _RankProfile(NamedTuple):
+    """A rank's seconds in each phase of a step, its use of one core, and the wall seconds until each step's start."""
+
+    phases: dict[str, float]
+    use: CpuUse
+    starts: list[float]
+
+
 def run_rank(place: Placement, methods: Mapping[str, Scenario], windows: Mapping[str, Window], out: Path) -> None:
     """Time the links, and each method's computation and job. Only rank 0's ``windows`` and ``out`` are used."""
     device = select_device(next(iter(methods.values()))).type
@@ -213,8 +221,7 @@ def profile_alone(scenario: Scenario, window: Window) -> dict[str, Any]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # they would describe values that mean nothing here
-            phases, _ = _time_computation(scenario, _build_mesh(scenario), window, is_alone=True)
-            return {"profile": phases}
+            return {"profile": _time_computation(scenario, _build_mesh(scenario), window, is_alone=True).phases}
     finally:
         dist.destroy_process_group()
 
@@ -226,11 +233,14 @@ def _build_mesh(scenario: Scenario) -> DeviceMesh:
 
 
 def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[str, Any]:
-    """Return the seconds that a step computes in each phase, and what it needs of the cores."""
-    phases, use = _time_computation(scenario, mesh, window, is_alone=False)
+    """Return the seconds that a step computes in each phase, what it needs of the cores, and the ranks' skew."""
+    phases, use, starts = _time_computation(scenario, mesh, window, is_alone=False)
     profiles = _gather(phases)
+    # Without local steps, ranks enter a collective as they leave the previous one.
+    has_skew = scenario.schedule.differs and scenario.mesh.replicas > 1 and dist.get_backend() == "gloo"
+    skew = {"skew_seconds": window.find_skew(_gather(starts))} if has_skew else {}
     if mesh.device_type != "cpu":
-        return {"profile": _combine_phases(scenario, profiles, max), "ranks_per_core": 1.0}
+        return {"profile": _combine_phases(scenario, profiles, max), "ranks_per_core": 1.0, **skew}
     affinity = frozenset(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None
     pools = _gather(((platform.node(), affinity), count_cores()))
 
@@ -244,6 +254,7 @@ def _measure_profile(scenario: Scenario, mesh: DeviceMesh, window: Window) -> di
         "profile": _combine_phases(scenario, profiles, combine_ranks),
         "ranks_per_core": combine_ranks([1.0] * len(pools)),
         "cpu": use._asdict(),
+        **skew,
     }
 
 
@@ -260,41 +271,41 @@ def _scale(phases: Mapping[str, float], total: float) -> dict[str, float]:
     return {phase: seconds * total / sum(phases.values()) for phase, seconds in phases.items()}
 
 
-def _time_computation(
-    scenario: Scenario, mesh: DeviceMesh, window: Window, *, is_alone: bool
-) -> tuple[dict[str, float], CpuUse]:
-    """Return this rank's seconds in each phase of a step, and its use of one core."""
+def _time_computation(scenario: Scenario, mesh: DeviceMesh, window: Window, *, is_alone: bool) -> _RankProfile:
     # The clock sees only this thread, in which a fragment without a delay does all its work.
     serial = {"overlap.policy": "none"} | ({"schedule.delay": 0} if hasattr(scenario.schedule, "delay") else {})
-    phases, use = _time_steps(override(scenario, serial), mesh, window, is_alone)
+    phases, use, starts = _time_steps(override(scenario, serial), mesh, window, is_alone)
     if sends_buckets(scenario):
         # The policy's hooks begin the update within the backward pass, and have a cost of their own.
-        overlapped, use = _time_steps(scenario, mesh, window, is_alone)
+        overlapped, use, starts = _time_steps(scenario, mesh, window, is_alone)
         total = sum(overlapped.values())
         phases["optimizer"] += max(0.0, total - sum(phases.values()))
         phases = _scale(phases, total)  # the first job can be the slower one, for example through page faults
         if scenario.mesh.shards == 1:  # no call blocks, so the copies delay the step only if no core is free
             use = use._replace(collective_seconds=0.0)
-    return phases, use
+    return _RankProfile(phases, use, starts)
 
 
-def _time_steps(
-    scenario: Scenario, mesh: DeviceMesh, window: Window, is_alone: bool
-) -> tuple[dict[str, float], CpuUse]:
+def _time_steps(scenario: Scenario, mesh: DeviceMesh, window: Window, is_alone: bool) -> _RankProfile:
     gc.collect()  # frees the previous model
     trainer = Trainer(scenario, mesh)
     clock = ComputeClock(mesh.device_type, is_alone)
     steps = []
     uses = []
+    starts = []
+    if not is_alone:
+        dist.barrier()  # hosts share no clock
+    origin = time.perf_counter()
     for step in range(1, window.steps + 1):
         micros = trainer.load_batches(step)
+        starts.append(time.perf_counter() - origin)
         start = time.process_time()
         with clock.time_step() as seconds:
             trainer.step(micros, clock.end_phase)
         uses.append(CpuUse(len(clock.collectives), sum(clock.collectives), time.process_time() - start))
         steps.append(seconds)
     phases = {phase: window.summarize([seconds[phase] for seconds in steps]) for phase in steps[0]}
-    return phases, CpuUse(*map(window.summarize, zip(*uses, strict=True)))
+    return _RankProfile(phases, CpuUse(*map(window.summarize, zip(*uses, strict=True))), starts)
 
 
 def _measure_job(scenario: Scenario, mesh: DeviceMesh, window: Window) -> dict[str, Any]:

@@ -8,6 +8,7 @@ The prediction uses these timings, and never the measured steps that it is compa
   time, and ranks that share cores are assumed to compute at once.
 - The host's time, on CPUs: the CPU time of the job's collectives beyond that of the link's. It holds only for the
   measured mesh, and other commands count it as part of the forward pass.
+- The skew, with local steps on gloo: how far the ranks drift apart in the profile's job.
 
 The measured step is the median of ``--periods`` periods after the method's start-up. The measured bytes are Linux's
 count of what the process writes, less one gloo header per write. NCCL's bytes are not counted.
@@ -200,7 +201,7 @@ def _run_local_rank(rank: int, place: Placement, load: MethodLoader, windows: Ma
 
 def _predict(entry: Mapping[str, Any], scenario: Scenario, steps: Sequence[StepOutcome]) -> dict[str, Any]:
     """Return the predicted steps of a method's entry, with their summary."""
-    simulator = build_step_simulator(override(scenario, match_job_schedule(scenario)))
+    simulator = build_step_simulator(override(scenario, match_job_schedule(scenario, entry.get("skew_seconds"))))
     clock = LockstepClock(simulator)
     ledger = Ledger(scenario.mesh.shape, simulator.plans)
     predicted = {
@@ -224,7 +225,7 @@ def _estimate_host(entry: Mapping[str, Any], links: Mapping[str, Any], predicted
 
 def _compare(entry: dict[str, Any], scenario: Scenario, steps: Sequence[StepOutcome]) -> None:
     """Add the predicted steps to a method's entry, and summarize the measured ones."""
-    entry["overrides"] = match_job_schedule(scenario)
+    entry["overrides"] = match_job_schedule(scenario, entry.get("skew_seconds"))
     entry["predicted"] = _predict(entry, scenario, steps)
     entry["measured"] = _summarize(entry["measured"], Window(**entry["window"]))
     entry["step_error"] = entry["predicted"]["step_seconds"] / entry["measured"]["step_seconds"] - 1

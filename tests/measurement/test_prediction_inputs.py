@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from simdist.calibration.nccl_reader import NcclTable
-from simdist.communication.descriptors import ComputeOp
+from simdist.communication.descriptors import CollectiveOp, ComputeOp
 from simdist.errors import InputError
 from simdist.measurement import compute_clock, links
 from simdist.measurement.links import fit_network, simulate_sizes
@@ -16,7 +16,7 @@ from simdist.measurement.methods import Window, find_window, match_job_schedule
 from simdist.measurement.result_file import write_result
 from simdist.planner.core import SimulatorCache, plan
 from simdist.runs.builders import build_job, load_task
-from simdist.runs.timing_builders import build_compute
+from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.network_file import read_network_file
 from simdist.scenario.overrides import override
 from simdist.settings.units import parse_rate, parse_time
@@ -128,3 +128,17 @@ def test_links_are_timed_within_a_host_and_between_hosts(ranks_per_host, expecte
     tables, warm_cost = links.time_collectives("cpu", ranks_per_host)
     assert tables == [links.NcclTable("all_reduce", n, ranks_per_host, "cpu", {1024: x}) for n, x in expected.items()]
     assert warm_cost == ({1024: "all"}, 4)
+
+
+def test_the_skew_is_the_mean_spread_of_the_median_period():
+    starts = [[0, 10, 20, 30, 40, 50, 60], [9, 11, 23, 30, 40, 90, 60], [0, 10, 18, 31, 40, 50, 60]]
+    assert Window(1, 2, 3).find_skew(starts) == (1 + 5) / 2
+
+
+@pytest.mark.parametrize(("skew_seconds", "chunks"), [(None, 2), (2e-5, 2), (0.05, 3)])
+def test_a_skew_above_the_latency_delays_a_chunk_of_an_all_to_all(skew_seconds, chunks):
+    network = {"topology": "star", "collectives": "gloo", "bandwidth": "8Mbit/s", "latency": "2.5ms"}
+    local = override(scenario(), {"mesh.replicas": 3, "schedule": "diloco", "network": network})
+    simulator = build_step_simulator(override(local, match_job_schedule(local, skew_seconds)))
+    exchange = CollectiveOp("all_to_all", "replicas", "optimizer", "", "fp32", 3 * 10**6)
+    assert simulator.simulate(((exchange,),)).duration == pytest.approx(chunks, abs=0.05)

@@ -45,6 +45,7 @@ def test_four_ranks_have_the_simulated_losses_and_bytes(call):
         assert entry["measured"]["step_bytes"] == pytest.approx(entry["predicted"]["step_bytes"], rel=0.01), label
         assert entry["predicted"]["step_seconds"] >= 0.99 * entry["cpu"]["least_step_seconds"], label
         assert entry["notes"] == []
+        assert ("network.collectives" in entry["overrides"]) == (label in ("DiLoCo", "streaming")), label
     run = simdist.run(override(jobs.scenario(), jobs.sweep().methods["FSDP"]), "run", progress=False)
     [retimed] = run.retime(read_network_file(result["file"]) | result["methods"]["FSDP"]["overrides"])
     expected = result["methods"]["FSDP"]["predicted"]["step_seconds"]
