@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator
 from simdist.codecs.codec import Codec, codec_named, codecs
 from simdist.codecs.variable_length import VariableLengthCodec
 from simdist.errors import InputError, warn_caller
-from simdist.settings import Coerced
+from simdist.settings import Coerced, is_built_in
 from simdist.settings.registry import MAIN, parse_call, to_absolute_import_path
 
 
@@ -69,6 +69,15 @@ def iter_codec_settings(settings: BaseModel, key: str) -> Iterator[tuple[str, st
                     yield from iter_codec_settings(part, f"{key}.{name}.{group}")
         elif isinstance(value, str) and name in _list_codec_fields(type(settings)):
             yield f"{key}.{name}", value
+
+
+def has_user_code(value: Any) -> bool:
+    """Return whether ``value`` has settings of a user's class, such as a codec inside a built-in compressor."""
+    if isinstance(value, BaseModel):
+        named = [get_cached_codec(text) for _, text in iter_codec_settings(value, "")]
+        return not is_built_in(value) or has_user_code([*named, *(part for _, part in value)])
+    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
+    return any(map(has_user_code, parts))
 
 
 def select_codecs(settings: BaseModel, name: str, role: str) -> dict[str, str]:
