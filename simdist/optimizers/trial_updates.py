@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -13,10 +14,12 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from simdist.codecs.config import has_user_code
 from simdist.counting.stand_ins import ModelFreeOps
 from simdist.optimizers.base import Rule, Stack
 from simdist.optimizers.step_counters import select_update
 from simdist.program import Axis, Mesh, MeshShape, Worker
+from simdist.program.isolation import IsolationError, call_isolated
 from simdist.program.random import normal
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Compute, Offer, ReduceScatter
 
@@ -117,7 +120,17 @@ def isolate_trials() -> Iterator[None]:
 
 @isolate_trials()
 def run_first_possible(rule: Rule, stack: Stack, test: Callable[[Trial], bool]) -> bool | None:
-    """Return ``test`` of the smallest trial like ``stack`` that the optimizer can run, or None if it can run none."""
+    """Return ``test`` of the smallest trial like ``stack`` that the optimizer can run, or None if it can run none.
+
+    User code runs in a fork, so that any state that it keeps stays as it is.
+    """
+    run = partial(_run_first_possible, rule, stack, test)
+    with suppress(IsolationError):
+        return call_isolated(run) if has_user_code([rule, rule.unwrap()]) else run()
+    return None
+
+
+def _run_first_possible(rule: Rule, stack: Stack, test: Callable[[Trial], bool]) -> bool | None:
     for trial in _propose_trials(rule, stack):
         try:
             trial.rule.check(trial.stack.shape, trial.stack.title, trial.stack.mesh)

@@ -102,8 +102,7 @@ def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> b
     ``test`` decides this by comparing updates on small random tensors, which stand in for the parameter group
     ``stack``. Returns None if the optimizer cannot run on small tensors.
     """
-    with preserve_rule(rule):
-        return run_first_possible(rule, stack, lambda trial: test(trial, size))
+    return run_first_possible(rule, stack, lambda trial: test(trial, size))
 
 
 @contextmanager

@@ -5,7 +5,7 @@ The state and the optimizer's temporaries are measured in a dry run on meta tens
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from math import prod
@@ -17,9 +17,9 @@ from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.dry_run import make_meta_engine, meta_random_mode
 from simdist.machine.allocator import MAX_HEAP_BYTES
 from simdist.machine.limits import MemoryNeed
-from simdist.parallelism.update_batches import preserve_rule
 from simdist.parallelism.update_memory import measure_update_bytes
 from simdist.program import Worker
+from simdist.program.isolation import call_isolated
 from simdist.program.program import ProgramWrapper, Report
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import iter_settings
@@ -151,10 +151,8 @@ def _measure_update(scenario: Scenario, job: Job) -> tuple[float, float] | None:
     specs = [spec for unit in task.units for spec in unit.params]
     task.initial = lambda: {x.name: torch.empty(x.shape, dtype=scenario.torch_dtype, device="meta") for x in specs}
     dry = replace(job, task=task, streams=False, evaluates_shards=False)
-    with suppress(Exception), ExitStack() as context:  # user code may raise anything on meta tensors
-        for part in iter_settings((scenario.optimizer, scenario.schedule, scenario.compression)):
-            if not is_built_in(part):
-                context.enter_context(preserve_rule(part))
+
+    def measure() -> tuple[float, float] | None:
         if isinstance(program := scenario.schedule.build_program(dry), ReplicaProgram):
             keeps_old_state = job.keeps_average or program.differs
             update = _UpdateOnly(program, scenario.engine.device == "cpu" and not keeps_old_state)
@@ -162,4 +160,9 @@ def _measure_update(scenario: Scenario, job: Job) -> tuple[float, float] | None:
             with meta_random_mode(), make_meta_engine(update, scenario.mesh.shape, wiring, scenario.seed) as engine:
                 next(engine.steps(1, 1))
             return update.state_bytes, update.update_bytes
+        return None
+
+    parts = iter_settings((scenario.optimizer, scenario.schedule, scenario.compression, scenario.wire))
+    with suppress(Exception):  # user code may raise anything on meta tensors
+        return measure() if all(map(is_built_in, parts)) else call_isolated(measure)
     return None
