@@ -8,6 +8,7 @@ from typing import Any
 
 from simdist.aggregation.aggregation import Aggregation, AggregationResult, ReductionContexts, Tensors
 from simdist.aggregation.context import ReductionContext
+from simdist.codecs.config import has_user_code
 from simdist.counting.methods import Count, charge_work, count_call
 from simdist.counting.stand_ins import StandIns, describe_worker, make_first_axis, make_first_worker
 from simdist.counting.work import Work, merge_work
@@ -40,14 +41,14 @@ def combine_timed(
 def _count(method: Aggregation, links: Sequence[ReductionContext], values: Sequence[Any]) -> Count:
     first = links[0]
 
-    def combine(counted: Aggregation, own: Any) -> Coroutine[Any, Any, Any]:
+    def combine(own: Any) -> Coroutine[Any, Any, Any]:
         step, rows = own
         gradients, states, contexts = {}, {}, {}
         for link, pair, real in zip(links, *rows, strict=True):
             gradients[link.name], states[link.name] = pair
             axis, worker = make_first_axis(link.axis), make_first_worker(link.worker)
             contexts[link.name] = replace(link, axis=axis, worker=worker, step=step, lr=_COUNTED_LR, real=real)
-        return counted.combine(gradients, states, contexts)
+        return method.combine(gradients, states, contexts)
 
     def finish(count: Count) -> Count:
         merged = (merge_work(part._replace(matrices=0, is_batched=True) for part in own) for own in count.matrix_work)
@@ -60,5 +61,10 @@ def _count(method: Aggregation, links: Sequence[ReductionContext], values: Seque
     )
     stand_ins = StandIns((values, [link.real for link in links]), first.worker, step=first.step)
     return count_call(
-        method, (key, first.scatter, first.axis.size, describe_worker(first.worker)), stand_ins, combine, finish
+        method,
+        (key, first.scatter, first.axis.size, describe_worker(first.worker)),
+        stand_ins,
+        combine,
+        has_user_code,
+        finish,
     )

@@ -1,10 +1,11 @@
-"""The counted work of encoding and decoding one message."""
+"""The counted work of encoding and decoding one message. A user's codec is counted in a fork."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from contextlib import suppress
+from functools import lru_cache, partial
 from types import MethodType
 from typing import Any
 
@@ -14,7 +15,9 @@ from torch import Tensor
 from simdist.counting.counter import WorkCounter, hide_work
 from simdist.counting.meta_operators import META, list_tensors
 from simdist.counting.work import Work, sum_work
+from simdist.program.isolation import IsolationError, call_isolated
 from simdist.program.random import stream
+from simdist.settings import is_built_in
 
 #: A codec that reads values is counted on at most so many. They take several thread blocks, as a long message does.
 _SAMPLE_ELEMENTS = 2**16
@@ -34,15 +37,20 @@ def count_coding(codec: Any, length: int, dtype: torch.dtype, has_fixed_size: bo
 def _count_coding(
     handle: MethodType, length: int, dtype: torch.dtype, has_fixed_size: bool
 ) -> tuple[Work | None, Work | None]:
-    with hide_work(), warnings.catch_warnings(action="ignore"):
+    codec = handle.__self__
+
+    def count(size: int, has_values: bool) -> tuple[Work, Work] | None:
+        with suppress(Exception):  # User code can raise anything. The real call reports its own errors.
+            return _count_round_trip(codec, size, dtype, has_values)
+        return None
+
+    with hide_work(), warnings.catch_warnings(action="ignore"), suppress(IsolationError):
         for has_values in (False, True) if has_fixed_size else (True,):
             size = min(length, _SAMPLE_ELEMENTS) if has_values else length
-            try:
-                works = _count_round_trip(handle.__self__, size, dtype, has_values)
-            except Exception:  # User code can raise anything. The real call reports its own errors.
-                continue
-            encode, decode = (work.scale(length / max(1, size)) for work in works)
-            return encode, decode if has_fixed_size else None
+            attempt = partial(count, size, has_values)
+            if works := attempt() if is_built_in(codec) else call_isolated(attempt):
+                encode, decode = (work.scale(length / max(1, size)) for work in works)
+                return encode, decode if has_fixed_size else None
     return None, None
 
 

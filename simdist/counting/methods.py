@@ -3,7 +3,7 @@
 A call is repeated for one worker on meta tensors, once for each set of shapes. If it reads a step counter, it is
 repeated for each place in the method's ``step_pattern``. The count therefore depends neither on the engine, nor on the
 step at which a run resumes, nor on a shortcut that the real call takes. A method that reads other values is counted on
-random ones.
+random ones. User code is repeated in a fork, so that any state that it keeps stays as it is.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from contextlib import closing
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from types import MethodType
 from typing import Any, NamedTuple
 
 from simdist.counting.counter import WorkCounter, hide_work
-from simdist.counting.stand_ins import StandIns, answer_alone
+from simdist.counting.stand_ins import Phases, StandIns, answer_alone, find_phases
 from simdist.counting.work import Work, find_excess, merge_work
 from simdist.errors import warn_caller
 from simdist.program.interception import insert_compute, is_device_compute
+from simdist.program.isolation import IsolationError, call_isolated
 from simdist.program.requests import Collective, Compute, Offer
 from simdist.program.run_length import FollowsProgress
 from simdist.program.state_serialization import iter_tensors
@@ -29,6 +30,10 @@ from simdist.settings import Settings, is_built_in
 _MAX_COUNTS = 2**13
 #: The counts of this process, by method and shapes, and then by the phases of the counters if the method reads them.
 _counts: dict[Hashable, Count] = {}
+#: A fork takes longer than a count, so it counts up to so many steps of a method whose counters advance evenly.
+_MAX_STEPS_AHEAD = 32
+#: For each method and shapes: the last counters of the latest fork, their change per step, and its number of steps.
+_latest: dict[Hashable, tuple[Phases, list[int], int]] = {}
 
 
 class Count(NamedTuple):
@@ -66,35 +71,52 @@ def count_call[M: Settings](
     method: M,
     key: Hashable,
     stand_ins: StandIns,
-    call: Callable[[M, Any], Coroutine[Any, Any, Any]],
+    call: Callable[[Any], Coroutine[Any, Any, Any]],
+    has_user_code: Callable[[M], bool],
     finish: Callable[[Count], Count] = Count.add_declared,
 ) -> Count:
-    """Return ``finish`` of the work of ``call(method, stand-ins)``. ``key`` has all else that the two depend on."""
+    """Return ``finish`` of the work of ``call(stand-ins)``, which runs ``method``.
+
+    Args:
+        key: all that ``call`` and ``finish`` depend on, besides the method and the stand-ins.
+        has_user_code: returns whether a method, or a part of it such as a codec, is the user's.
+    """
     settings, pattern = _describe_method(MethodType(id, method))  # a bound method compares its object by identity
     key = settings, key, stand_ins.key, stand_ins.is_plan
     known = _counts.get(key)
     if known is not None and not known.reads_counters:
         return known
-    phases = stand_ins.read_phases(pattern)
+    counters = stand_ins.read_counters()
+    phases = find_phases(counters, pattern)
     if (count := _counts.get((key, phases))) is not None:
         return count
-    if is_built_in(method):
-        count = finish(_count_anyhow(stand_ins, phases, partial(call, method), may_cache=False))
-    else:
-        # A user's object may keep tensors, which the stand-ins must not reach. An integer in its state may be no
-        # counter, so it keeps its value.
-        get_copy = cache(partial(method.model_copy, deep=True))  # called in the count, which reports a failure
-
-        def call_copy(values: Any) -> Coroutine[Any, Any, Any]:
-            return call(get_copy(), values)
-
-        count = finish(_count_anyhow(stand_ins, stand_ins.read_phases(None), call_copy, may_cache=known is None))
     if len(_counts) >= _MAX_COUNTS:
         _counts.clear()
-    if not (count.failure and stand_ins.is_plan):
-        _counts.setdefault(key, count)
-        _counts[key, phases] = count
-    return count
+        _latest.clear()
+    # An integer in a user's state may be no counter, so it keeps its value.
+    steps = [phases if is_built_in(method) else counters]
+    if is_isolated := has_user_code(method):
+        steps = _predict_steps(key, steps[0])
+    may_cache = known is None and not is_built_in(method)
+    counts = [*map(finish, _count_anyhow(stand_ins, steps, call, is_isolated, may_cache))]
+    for step, count in zip(steps, counts, strict=True):
+        if not (count.failure and stand_ins.is_plan):
+            _counts.setdefault(key, count)
+            _counts.setdefault((key, find_phases(step, pattern)), count)
+    return counts[0]
+
+
+def _predict_steps(key: Hashable, counters: Phases) -> list[Phases]:
+    """Return ``counters`` and the values that are likely to follow: twice as many each time that these were right."""
+    last, expected, length = _latest.get(key, (counters, None, 0))
+    strides = [0 if now is None or then is None else now - then for now, then in zip(counters, last, strict=True)]
+    length = min(2 * length, _MAX_STEPS_AHEAD) if strides == expected else 1
+    steps = [
+        tuple(None if now is None else now + ahead * stride for now, stride in zip(counters, strides, strict=True))
+        for ahead in range(length)
+    ]
+    _latest[key] = steps[-1], strides, length
+    return steps
 
 
 @lru_cache(maxsize=256)
@@ -109,26 +131,40 @@ def _describe_method(handle: MethodType) -> tuple[tuple[type, str], StepPattern 
 
 def _count_anyhow(
     stand_ins: StandIns,
-    phases: tuple[int | None, ...],
+    steps: Sequence[Phases],
     call: Callable[[Any], Coroutine[Any, Any, Any]],
+    is_isolated: bool,
     may_cache: bool,
-) -> Count:
-    failure = ""
+) -> list[Count]:
+    """Return the count of each step on meta tensors or, where that fails, on random values."""
+
+    def count_step(phases: Phases, has_values: bool) -> Count:
+        try:
+            count, has_drawn = _count(stand_ins, phases, has_values, call)
+            if has_drawn and may_cache:  # the method may have cached what it made of the random numbers
+                count, _ = _count(stand_ins, phases, has_values, call)
+        except (Exception, SystemExit) as error:  # User code can raise anything. The real call reports its own.
+            return Count(reads_counters=True, failure=f"{type(error).__name__}: {error}".partition("\n")[0])
+        return count._replace(reads_counters=count.reads_counters or stand_ins.has_integers)
+
+    def count_rest(has_values: bool) -> dict[Phases, Count]:
+        return {step: count_step(step, has_values) for step in steps if step not in counts or counts[step].failure}
+
+    counts: dict[Phases, Count] = {}
     with hide_work(), warnings.catch_warnings(action="ignore"):
         for has_values in (False,) if stand_ins.is_plan else (False, True):
             try:
-                count, has_drawn = _count(stand_ins, phases, has_values, call)
-                if has_drawn and may_cache:  # the method may have cached what it made of the random numbers
-                    count, _ = _count(stand_ins, phases, has_values, call)
-                return count._replace(reads_counters=count.reads_counters or stand_ins.has_integers)
-            except (Exception, SystemExit) as error:  # User code can raise anything. The real call reports its own.
-                failure = f"{type(error).__name__}: {error}".partition("\n")[0]
-    return Count(reads_counters=True, failure=failure)
+                counts |= call_isolated(partial(count_rest, has_values)) if is_isolated else count_rest(has_values)
+            except IsolationError as error:  # later steps would end likewise, and just as slowly
+                return [Count(failure=str(error))] * len(steps)
+            if not any(count.failure for count in counts.values()):
+                break
+    return [counts[step] for step in steps]
 
 
 def _count(
     stand_ins: StandIns,
-    phases: tuple[int | None, ...],
+    phases: Phases,
     has_values: bool,
     call: Callable[[Any], Coroutine[Any, Any, Any]],
 ) -> tuple[Count, bool]:

@@ -20,6 +20,9 @@ from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScat
 from simdist.program.step_pattern import StepPattern
 from simdist.program.worker_ops import SingleWorkerOps
 
+#: A value for each step counter. None stands for a scalar that turns out to be no counter.
+type Phases = tuple[int | None, ...]
+
 
 class ModelFreeOps(SingleWorkerOps):
     """The local operations of a worker without a model."""
@@ -91,16 +94,13 @@ class StandIns:
         with torch._C.DisableTorchFunction():  # a dry run would pass every attribute through its mode
             self.key = self._summarize(values)
 
-    def read_phases(self, pattern: StepPattern | None) -> tuple[int | None, ...]:
-        """Return the earliest value of each counter at which ``pattern`` gives the same operators as at present.
-
-        Without a pattern, that is the present value. None stands for a scalar that turns out to be no counter.
-        """
+    def read_counters(self) -> Phases:
+        """Return the present value of each counter."""
         with torch._C.DisableTorchFunction():
             values = [x if isinstance(x, int) else math.nan if x.is_meta else float(x.max()) for x in self._counters]
-        return tuple(find_phase(int(value), pattern) if value % 1 == 0 else None for value in values)
+        return tuple(int(value) if value % 1 == 0 else None for value in values)
 
-    def make(self, phases: tuple[int | None, ...], has_values: bool) -> tuple[Any, list[Tensor]]:
+    def make(self, phases: Phases, has_values: bool) -> tuple[Any, list[Tensor]]:
         """Return the values of one worker with counters at ``phases``, and a list of their other tensors.
 
         These are on the meta device. With ``has_values``, they are instead positive and random, or zero for indices.
@@ -147,6 +147,11 @@ class StandIns:
             return self._strip(value), value.dtype, is_counter
         self.has_integers |= is_counter
         return value if isinstance(value, bool | str) else type(value).__name__
+
+
+def find_phases(counters: Phases, pattern: StepPattern | None) -> Phases:
+    """Return the earliest value of each counter at which ``pattern``, if any, gives the same operators."""
+    return tuple(None if count is None else find_phase(count, pattern) for count in counters)
 
 
 def find_phase(count: int, pattern: StepPattern | None) -> int:

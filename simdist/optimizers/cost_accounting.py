@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from simdist.codecs.config import has_user_code
 from simdist.compute_types import to_matmul_dtype
 from simdist.counting.methods import Count, charge_work, count_call
 from simdist.counting.operator_work import Padding
@@ -80,12 +81,12 @@ async def prepare_updates(
 async def _prepare_timed_step(rule: Rule, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
     stacks = tuple(one.stack for one in inputs)
 
-    def prepare(counted: Rule, values: Any) -> Coroutine[Any, Any, Any]:
+    def prepare(values: Any) -> Coroutine[Any, Any, Any]:
         steps = [StepInputs(stack, *own) for stack, own in zip(stacks, values, strict=True)]
-        return counted.prepare_step(steps, make_first_worker(worker))
+        return rule.prepare_step(steps, make_first_worker(worker))
 
     stand_ins = StandIns([one[1:] for one in inputs], worker, [_get_counter_shape(stack) for stack in stacks])
-    count = count_call(rule, (stacks, describe_worker(worker)), stand_ins, prepare)
+    count = count_call(rule, (stacks, describe_worker(worker)), stand_ins, prepare, _has_user_code)
     return await charge_work(rule.prepare_step(inputs, worker), rule.name, [count], partial(_request, worker, None))
 
 
@@ -154,13 +155,16 @@ def _count_update(a: Assignment, values: tuple[Tensor, Tensor, Any], worker: Wor
         count = count._replace(elementwise=count.elementwise.scale(real))
         return count.add_declared([Work(a.rule.operations * real * stack.local_numel)])
 
-    def update(counted: Rule, own: Any) -> Coroutine[Any, Any, Any]:
-        return apply_update(replace(a, rule=counted), own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
+    def update(own: Any) -> Coroutine[Any, Any, Any]:
+        return apply_update(a, own[0], own[1], own[2], _COUNTED_LR, make_first_worker(worker))
 
     key = stack, a._slices, a.placement, describe_worker(worker)
-    return count_call(
-        a.rule, key, StandIns(values, worker, [_get_counter_shape(stack)], padding=padding), update, finish
-    )
+    stand_ins = StandIns(values, worker, [_get_counter_shape(stack)], padding=padding)
+    return count_call(a.rule, key, stand_ins, update, _has_user_code, finish)
+
+
+def _has_user_code(rule: Rule) -> bool:
+    return has_user_code([rule, rule.unwrap()])
 
 
 def _get_counter_shape(stack: Stack) -> tuple[int, ...]:

@@ -1,14 +1,11 @@
 """The counts of users' methods: on every engine and in plans, in irregular steps, and beside declared work."""
 
-import threading
 from typing import Any, NamedTuple
 
 import pytest
 import torch
-from pydantic import PrivateAttr
 from torch import Tensor
 
-import simdist
 from simdist.aggregation import Compression
 from simdist.codecs import Codec, Messages, codec_named, decoding, encoding
 from simdist.communication.descriptors import ComputeOp
@@ -203,31 +200,12 @@ def test_top_k_is_timed_as_a_radix_selection():
     assert cost.memory_bytes == pytest.approx(28 * n, rel=0.03)
 
 
-class Remembering(Plain):
-    _devices: list = PrivateAttr(default_factory=list)
-
-    def rule_for(self, role):
-        return self
-
-    async def update(self, stack, x, grad, state, lr, worker):
-        self._devices.append(grad.device.type)
-        return x - lr * len(set(self._devices)) * grad, state
-
-
-def test_counting_leaves_the_attributes_of_a_users_object_alone(tmp_path):
-    hashes = set()
-    for rule in (Plain(lr=0.1), Remembering(lr=0.1)):
-        settings = simdist.Scenario(steps=2, workload={"name": "teacher"}, optimizer=rule)
-        hashes.add(simdist.run(settings, tmp_path / type(rule).__name__, progress=False).summary["params_sha256"])
-    assert len(hashes) == 1
-
-
-class Locked(Remembering):
-    _lock: Any = PrivateAttr(default_factory=threading.Lock)
-
-
-def test_an_object_that_cannot_be_copied_is_not_counted():
-    rule = Locked(lr=0.1)
-    with pytest.warns(UserWarning, match="cannot be counted.*lock"):
-        record(steps=1, optimizer=rule)
-    assert set(rule._devices) <= {"cpu"}
+@pytest.mark.parametrize("kind", [Refreshing, WithInteger])
+def test_a_fork_counts_several_steps_ahead(kind, monkeypatch):
+    forks = []
+    monkeypatch.setattr(methods, "_counts", {})
+    monkeypatch.setattr(methods, "_latest", {})
+    monkeypatch.setattr(methods, "call_isolated", lambda count: forks.append(count()) or forks[-1])
+    assert list(map(sum_flops, record(steps=12, optimizer=kind(lr=0.01)))) == [0, PRODUCTS, 0] * 4
+    assert [len(counts) for counts in forks if len(counts) > 1][-3:] in ([2, 4, 8], [8, 8, 8])
+    assert max(max(counts) for counts in forks) == (15,)
