@@ -38,7 +38,8 @@ def test_the_last_steps_surround_a_multiple_of_common_periods(monkeypatch):
     assert sorted(steps) == [0, 1, late - 2, late - 1, late, late + 1]
 
 
-def test_larger_trials_follow_those_that_fail():
+def test_larger_trials_follow_those_that_fail(monkeypatch):
+    monkeypatch.setattr("simdist.optimizers.trial_updates.call_isolated", lambda function: function())
     tried = []
 
     def fail(trial):
