@@ -20,15 +20,16 @@ def test_only_the_factors_of_a_matmul_are_rounded():
 
 @pytest.mark.slow
 def test_the_emulation_reaches_the_update():
-    plain, rounded = (train(Size(64, 1, 4, 1, 0.0, steps=10), variant, 0, "cpu") for variant in ("float32", "TF32"))
+    size = Size(64, 1, 4, 1, 0.0, (), steps=10)
+    plain, rounded = (train(size, 0.02, variant, 0, "cpu") for variant in ("float32", "TF32"))
     assert 0 < abs(plain - rounded) < 0.1
 
 
 def test_variants_are_paired_by_seed():
     losses = {"a": [1.0, 2.0], "b": [1.0, 2.01], "c": [1.1, 2.11], "d": [0.9, 2.1]}
     assert summarize(losses, 2.0).splitlines() == [
-        "a: 1.500",
-        "b: 1.505, +0.005 (-0.005 to +0.015), as good",
-        "c: 1.605, +0.105 (+0.095 to +0.115), worse",
-        "d: 1.500, +0.000 (-0.200 to +0.200), undecided",
+        "a: 1.5000",
+        "b: 1.5050, +0.0050 (-0.0050 to +0.0150), as good",
+        "c: 1.6050, +0.1050 (+0.0950 to +0.1150), worse",
+        "d: 1.5000, +0.0000 (-0.2000 to +0.2000), undecided",
     ]

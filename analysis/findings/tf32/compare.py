@@ -10,6 +10,7 @@ import csv
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from itertools import product
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
@@ -30,13 +31,14 @@ class Size(NamedTuple):
     context: int
     seeds: int
     t_quantile: float
+    rates: tuple[float, ...]
     steps: int = 300
 
 
-SIZES = {"small": Size(128, 2, 64, 6, 2.571), "large": Size(768, 4, 128, 3, 4.303)}
+SIZES = {"small": Size(128, 2, 64, 4, 3.182, (0.02, 0.16)), "large": Size(768, 4, 128, 3, 4.303, (0.16,))}
 #: Whether each variant uses TF32, and its ``left_factor``. The first is the baseline.
 VARIANTS = {"float32": (False, "auto"), "TF32": (True, "auto"), "Householder": (False, "householder")}
-LR = 0.02
+AUXILIARY_LR = 0.02
 BATCH = 16
 VALIDATION_BATCHES = 32
 #: A variant trains as well if the whole 95% interval of its excess loss is below this.
@@ -106,7 +108,7 @@ class Decoder(nn.Module):
         return functional.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
 
 
-def train(size: Size, variant: str, seed: int, device: str) -> float:
+def train(size: Size, lr: float, variant: str, seed: int, device: str) -> float:
     """Return the final validation loss. The seed sets the initial weights and the order of the training windows."""
     text = b"".join(file.read_bytes() for file in sorted(Path(csv.__file__).parent.glob("*.py")))
     windows = torch.frombuffer(bytearray(text), dtype=torch.uint8).unfold(0, size.context + 1, size.context + 1)
@@ -115,7 +117,8 @@ def train(size: Size, variant: str, seed: int, device: str) -> float:
     torch.manual_seed(seed)
     model = Decoder(size).to(device)
     has_tf32, left_factor = VARIANTS[variant]
-    optimizer = simdist.optim.OrthDion(model, lr=LR, rank_fraction=0.25, left_factor=left_factor)
+    auxiliary = {"lr": AUXILIARY_LR}
+    optimizer = simdist.optim.OrthDion(model, lr=lr, rank_fraction=0.25, left_factor=left_factor, auxiliary=auxiliary)
     warmup = size.steps // 10
 
     def scale_rate(step: int) -> float:
@@ -135,13 +138,13 @@ def train(size: Size, variant: str, seed: int, device: str) -> float:
 def summarize(losses: Mapping[str, Sequence[float]], t_quantile: float) -> str:
     """Return each variant's mean loss, and its excess over the first one's, paired by seed."""
     (name, baseline), *others = losses.items()
-    lines = [f"{name}: {fmean(baseline):.3f}"]
+    lines = [f"{name}: {fmean(baseline):.4f}"]
     for name, own in others:
         excess = [a - b for a, b in zip(own, baseline, strict=True)]
         radius = t_quantile * stdev(excess) / math.sqrt(len(excess))
         low, high = fmean(excess) - radius, fmean(excess) + radius
         verdict = "as good" if high < MARGIN else "worse" if low > 0 else "undecided"
-        lines.append(f"{name}: {fmean(own):.3f}, {fmean(excess):+.3f} ({low:+.3f} to {high:+.3f}), {verdict}")
+        lines.append(f"{name}: {fmean(own):.4f}, {fmean(excess):+.4f} ({low:+.4f} to {high:+.4f}), {verdict}")
     return "\n".join(lines)
 
 
@@ -154,15 +157,15 @@ def main() -> None:
     if given.device == "cuda" and not (torch.cuda.is_available() and torch.cuda.is_tf32_supported()):
         parser.error("--device cuda: expected a GPU with TF32")
     size = SIZES[given.size]
-    losses: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
     given.out.mkdir(parents=True, exist_ok=True)
     with (given.out / f"{given.device}_{given.size}.csv").open("w", buffering=1) as file:
-        file.write("variant,seed,val_loss\n")
-        for seed in range(size.seeds):
-            for variant, own in losses.items():
-                own.append(train(size, variant, seed, given.device))
-                file.write(f"{variant},{seed},{own[-1]:.6f}\n")
-    print(summarize(losses, size.t_quantile))
+        file.write("lr,variant,seed,val_loss\n")
+        for lr in size.rates:
+            losses: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
+            for seed, variant in product(range(size.seeds), VARIANTS):
+                losses[variant].append(train(size, lr, variant, seed, given.device))
+                file.write(f"{lr},{variant},{seed},{losses[variant][-1]:.6f}\n")
+            print(f"lr={lr}\n{summarize(losses, size.t_quantile)}", flush=True)
 
 
 if __name__ == "__main__":
