@@ -17,6 +17,7 @@ import threading
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn
@@ -26,6 +27,7 @@ import torch
 #: A fork lacks the other threads, and may wait for one forever. It ends after so many checks without CPU time.
 _IDLE_CHECKS = 20
 _CHECK_SECONDS = 0.5
+_is_isolated = ContextVar("is_isolated", default=False)
 
 
 class IsolationError(Exception):
@@ -38,6 +40,8 @@ def call_isolated[T](function: Callable[[], T]) -> T:
     Raises:
         IsolationError: if the function raises, crashes, waits for another thread, or has no picklable result.
     """
+    if _is_isolated.get():  # a fork that waited for another would seem idle
+        return function()
     parent = os.getpid()
     reader, writer = os.pipe()
     with open(reader, "rb") as results:
@@ -66,6 +70,7 @@ def call_isolated[T](function: Callable[[], T]) -> T:
 
 def _serve(function: Callable[[], object], writer: int, parent: int) -> NoReturn:
     try:
+        _is_isolated.set(True)
         gc.freeze()  # the parent's garbage may have finalizers, such as one that removes a folder
         torch.set_num_threads(1)  # OpenMP would wait for the parent's threads
         _disconnect_files(writer)
@@ -83,7 +88,7 @@ def _disconnect_files(kept: int) -> None:
     null = os.open(os.devnull, os.O_RDWR)
     for descriptor in {*map(int, os.listdir("/dev/fd"))} - {kept, null}:
         os.dup2(null, descriptor)
-    builtins.open = io.open = partial(_open_without_writing, io.open)  # type: ignore[assignment] # same signature
+    builtins.open = io.open = partial(_open_without_writing, io.open)
 
 
 def _open_without_writing(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:

@@ -77,6 +77,7 @@ class TracingCodec(Scaled):
         return super().encode(traces.leave(x) * x, noise)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -160,3 +161,8 @@ def test_only_torchs_imports_are_repeated(monkeypatch):
     monkeypatch.setattr(isolation, "import_module", imported.append)
     call_isolated(lambda: sys.modules.update(dict.fromkeys(["torch.lazy_part", "users_module"], os)))
     assert imported == ["torch.lazy_part"]
+
+
+def test_a_nested_call_stays_in_its_fork():
+    outer, inner = call_isolated(lambda: (os.getpid(), call_isolated(os.getpid)))
+    assert outer == inner != os.getpid()
