@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils._python_dispatch import TorchDispatchMode
 
 import simdist.optim
+from simdist.program.meta_shape_cache import EagerDispatchMode
 
 
 class Size(NamedTuple):
@@ -53,7 +53,7 @@ def round_to_tf32(x: Tensor) -> Tensor:
     return ((x.view(torch.int32) + 0x1000) & ~0x1FFF).view(torch.float32)
 
 
-class EmulatedTf32(TorchDispatchMode):
+class EmulatedTf32(EagerDispatchMode):
     """Rounds the factors of float32 matmuls to TF32. Their products are summed in float32, as on tensor cores."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
