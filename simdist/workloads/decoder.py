@@ -303,7 +303,8 @@ class DecoderTask(BaseDecoderTask):
 
     def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
         settings = self.settings
-        fused = not x.is_cpu and settings.attention == "fused"
+        # A pass with copies of the parameters is never mapped, and need not round as the inline engine does.
+        fused = settings.attention == "fused" and (not x.is_cpu or params["norm1.weight"].ndim == 2)
         attend = parts.fused_attention if fused else parts.make_unfused_attention(tables.mask)
         at = tables if settings.positions == "rotary" else None
         return parts.transformer_block(
