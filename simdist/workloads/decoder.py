@@ -62,7 +62,7 @@ class Decoder(CorpusWorkload):
         biases: Whether linear layers have biases. The output head, routers and experts never do.
         tied: Whether the output head shares the embedding matrix.
         attention: Attention kernel for FLOP and memory counts, and for training on a GPU: ``fused`` recomputes the
-            scores in the backward pass, ``written_out`` saves them. On the CPU, it does not affect the loss.
+            scores in the backward pass, ``written_out`` saves them. On a CPU, it changes at most the rounding.
         fields: ``{text: NAME}``, the same as ``field``. The roles of fine-tuning records need the ``transformers``
             workload (docs/data.md).
         tokenizer: ``bpe`` trains a byte-pair tokenizer of ``vocabulary`` tokens on the corpus's training split. If
