@@ -172,7 +172,7 @@ class WorkerGradients:
         losses = []
         for micros in zip(*batches, strict=True):
             columns = zip(*(micro.data for micro in micros), strict=True)
-            data = tuple(torch.cat(parts).unflatten(0, (len(groups), -1)) for parts in columns)
+            data = tuple(torch.stack(parts).view(len(groups), -1, *parts[0].shape[1:]) for parts in columns)
             with self.objective.compiling() if stacked_loss else nullcontext():
                 values = scale_for_accumulation(compute_losses(params, data), self.objective)
             values = values * len(groups[0]) if len(groups[0]) > 1 else values
