@@ -94,7 +94,7 @@ def of(main: Any, **changes: Any) -> simdist.Scenario:
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_classes_defined_in_a_cell_train(cell: Any, engine: str, tmp_path: Path) -> None:
-    chosen = of(cell(CELL), engine={"name": engine})
+    chosen = of(cell(CELL), engine={"name": engine, "block": "inline"})
     assert simdist.run(chosen, tmp_path / "run", progress=False).summary["status"] == "done"
     found = simdist.load(tmp_path / "run")
     assert isinstance(found, simdist.Run)

@@ -82,7 +82,8 @@ def expect_warning(release):
 
 def list_changed_defaults(release, kind="run"):
     """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
-    changed = {"workload.sampling", "workload.validation_batches"} if kind == "plan" else set()
+    planned = {"workload.sampling", "workload.validation_batches", "engine.name", "engine.block"}
+    changed = planned if kind == "plan" else set()  # a run stores the engine that it has chosen
     if FORMATS[release] >= 8:
         return changed
     changed.add("evaluation.every")

@@ -102,7 +102,7 @@ class TestStoredConfiguration:
 
     @pytest.fixture
     def stopped(self):
-        scenario = simdist.Scenario.from_dict(self.scenario)
+        scenario = simdist.Scenario.from_dict(self.scenario | {"engine": {"name": "inline", "block": "inline"}})
         run = simdist.run(scenario, "stopped", progress=False, on_step=lambda row: row["step"] == 2)
         assert run.scenario == scenario
         return run

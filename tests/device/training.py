@@ -48,7 +48,8 @@ class Outcome:
 
 def make_scenario(changes, **engine):
     """Return BASE with ``changes``, by default inline and deterministic on the device."""
-    return Scenario.from_dict({**BASE, **changes, "engine": {"device": "cuda", "deterministic": True, **engine}})
+    defaults = {"name": "inline", "block": "inline", "device": "cuda", "deterministic": True}
+    return Scenario.from_dict({**BASE, **changes, "engine": defaults | engine})
 
 
 def train(changes, interrupted=None, **engine):

@@ -299,8 +299,7 @@ def study(
 ) -> dict[str, Any]:
     """Tune methods, compare them on fresh seeds, and report.
 
-    --set takes scenario keys (steps=20) and study keys (seeds=[0,1], tuning.trials=5). Rerunning the command resumes
-    the study.
+    Rerun it to resume. --set also takes study keys, such as tuning.trials=5.
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.study_command import study_command

@@ -40,7 +40,7 @@ _BY_SECTION: dict[str, dict[str, Any]] = {
     },
     "groups": _nulls("peak_flops peak_memory"),
     "engine": {
-        **_nulls("ports transport lockstep streaming driver_builds compile"),
+        **_nulls("ports transport lockstep streaming driver_builds"),
         "deterministic": False,
         "other_arithmetic": "warn",
     },

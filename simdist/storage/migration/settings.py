@@ -171,6 +171,12 @@ def keep_data_order(settings: dict[str, Any]) -> None:
         workload |= {"families": "one", "holdout": "spread"}
 
 
+def keep_eager_passes(settings: dict[str, Any]) -> None:
+    """Keep the passes uncompiled, which null also means on a CPU."""
+    if "device" in (engine := get_section(settings, "engine")):
+        engine.setdefault("compile", False if engine["device"] == "cuda" else None)
+
+
 def drop_removed_keys(data: Any) -> None:
     """Delete removed keys in place, also where they are dotted overrides, as in the methods of a sweep."""
     if isinstance(data, list):

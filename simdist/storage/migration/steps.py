@@ -32,6 +32,7 @@ STEPS: tuple[tuple[int, Kind, Callable[[dict[str, Any]], None]], ...] = (
     (8, "summary", settings.upgrade_former_meshes),
     (8, "pickle", torch_optimizers.add_missing_attributes),
     (9, "settings", settings.keep_data_order),
+    (9, "settings", settings.keep_eager_passes),
     (9, "sweep", precision.keep_overridden_precision),
     (9, "settings", precision.keep_precision),
     (9, "environment", records.keep_first_format),
