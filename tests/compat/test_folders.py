@@ -82,7 +82,7 @@ def expect_warning(release):
 
 def list_changed_defaults(release, kind="run"):
     """Return the keys of ``SCENARIO`` whose defaults differ from a release's."""
-    planned = {"workload.sampling", "workload.validation_batches", "engine.name", "engine.block"}
+    planned = {"workload.sampling", "workload.validation_batches", "engine.block"}
     changed = planned if kind == "plan" else set()  # a run stores the engine that it has chosen
     if FORMATS[release] >= 8:
         return changed
