@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import time
@@ -67,6 +68,7 @@ def launch(rate: int, part: str) -> list[list[float]]:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     if part := os.environ.get("PART"):
         dist.init_process_group("gloo")
         if part == "exchange":
