@@ -19,6 +19,7 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError, trap_exit
 from simdist.machine.import_times import get_import_time, is_edited_since_import
 from simdist.ray.notices import post_notice
@@ -70,6 +71,7 @@ class DriverInputs:
         libraries: in that case, the driver's versions of the libraries that the run computes with.
         edited: the user's modules whose files were saved after the driver imported them, by name, with the hash of
             the imported file if it is known.
+        engine: the settings that replace those in ``config``, if their automatic ones were resolved later.
     """
 
     config: PortableConfig
@@ -85,6 +87,7 @@ class DriverInputs:
     inputs: Mapping[str, str] = field(default_factory=dict)
     libraries: Mapping[str, str] = field(default_factory=dict)
     edited: Mapping[str, str | None] = field(default_factory=dict)
+    engine: EngineSettings | None = None
 
     @classmethod
     def from_task(cls, scenario: Scenario, task: Task) -> DriverInputs:
@@ -124,7 +127,8 @@ class DriverInputs:
 
     def load_scenario(self) -> Scenario:
         """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
-        return attach_commits(attach_config(Scenario.from_dict(self.config.unpack()), self.model), self.commits)
+        scenario = Scenario.from_dict({**self.config.unpack(), **({"engine": self.engine} if self.engine else {})})
+        return attach_commits(attach_config(scenario, self.model), self.commits)
 
     def install_tensors(self, scenario: Scenario) -> None:
         """Give the user's modules in this process the driver's weights. Raise InputError if that is not possible."""

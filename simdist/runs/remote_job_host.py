@@ -144,7 +144,7 @@ class RemoteJobHost(JobHost):
         """Replace the scenario by one that has the automatic settings of ``engine`` resolved."""
         self.scenario = scenario
         self._node.call(_NodeJob.adopt_engine, scenario.engine)
-        self._inputs = replace(self._inputs, config=DriverInputs.for_cluster(scenario).config)
+        self._inputs = replace(self._inputs, engine=scenario.engine)
         self._node.make = partial(_NodeJob, self._inputs)
 
     def pad_stacks(self) -> None:

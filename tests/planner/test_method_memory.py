@@ -44,7 +44,7 @@ def test_state_and_largest_temporary_are_those_of_a_real_run(name, tmp_path, mon
     scenario = make_scenario(**CATALOG[name])
     memory = simdist.plan(scenario).memory
     tracker = LargestTensor()
-    step = LockstepBlock.step
+    step = LockstepBlock.launch
     held = []
 
     def track_step(block, number):
@@ -53,7 +53,7 @@ def test_state_and_largest_temporary_are_those_of_a_real_run(name, tmp_path, mon
         held.append(sum(x.nbytes for x in iter_tensors(block.states[0])))
         return outcome
 
-    monkeypatch.setattr(LockstepBlock, "step", track_step)
+    monkeypatch.setattr(LockstepBlock, "launch", track_step)
     simdist.run(scenario, tmp_path, progress=False)
     assert sum(memory.held.values()) == pytest.approx(held[-1], rel=0.01)
     assert tracker.largest <= memory.moments["none"][-1].working

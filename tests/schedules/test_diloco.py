@@ -152,8 +152,10 @@ def test_plan_matches_the_ops_of_the_run(mesh: tuple[int, int]) -> None:
 def test_plan_skips_repeated_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 500: the first two and the last two. A rule that reads its counter (here to average buffers) is followed."""
     carried_out = []
-    step = LockstepBlock.step
-    monkeypatch.setattr(LockstepBlock, "step", lambda block, number: carried_out.append(number) or step(block, number))
+    step = LockstepBlock.launch
+    monkeypatch.setattr(
+        LockstepBlock, "launch", lambda block, number: carried_out.append(number) or step(block, number)
+    )
     planned = plan(diloco((2, 2), 500, steps=500))
     assert carried_out == [1, 2, 499, 500]
     assert planned.steps == 500

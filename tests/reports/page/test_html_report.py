@@ -32,7 +32,7 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     assert page == tmp_path / "sweep" / "report.html"
     assert text.count('src="data:image/svg+xml;base64,') == 11
     assert not re.search("https?:", text)
-    assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md"}
+    assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md", ".tex"}
     for words in ("Dion", "validation loss", "Limits of simulated time", " network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
 
