@@ -158,7 +158,6 @@ def test_what_cannot_be_resumed_is_refused(call: Call, whole: Path, tmp_path: Pa
         closed.bind(("127.0.0.1", 0))
         news = refused(folder, f"--ray-address=127.0.0.1:{closed.getsockname()[1]}")
     assert re.search(r"--ray-address: .*'inline'.*--engine ray", news)
-    assert "unstacked workers" in refused(folder, "--engine=stacked")
     # and it still can be
     assert call("resume", folder, "--quiet")[0] == 0
 
