@@ -8,11 +8,13 @@ from operator import attrgetter
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from simdist.engines.checkpoint_state import META, SavedBlock, SerializedBlock, StateSource
 from simdist.engines.cohort.stacked_block import block_submesh
 from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError
+from simdist.optimizers.torch_bridge.resharding import is_held
 from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
 from simdist.parallelism.resharding.tensors import Grid
 from simdist.parallelism.shard_dims import select_shard_dims
@@ -48,12 +50,12 @@ def convert_states(scenario: Scenario, job: Job, checkpoint: Checkpoint, engine:
     Raises:
         InputError: if the states do not fit the model, or have no equivalent on the new mesh.
     """
-    if not needs_resharding(checkpoint, job):
-        if not _may_regroup(scenario, checkpoint):
-            return ConvertedStates(*upgrade_states(checkpoint, engine, job))
-        upgraded, format_notes = upgrade_on_saved_mesh(checkpoint, scenario, job)
-        return ConvertedStates(_regroup(upgraded, engine, job.mesh), format_notes)
+    reshards = needs_resharding(checkpoint, job)
+    if not (reshards or _may_regroup(scenario, checkpoint)):
+        return ConvertedStates(*upgrade_states(checkpoint, engine, job))
     upgraded, format_notes = upgrade_on_saved_mesh(checkpoint, scenario, job)
+    if not reshards and (regrouped := _regroup(upgraded, engine, job.mesh)) is not None:
+        return ConvertedStates(regrouped, format_notes)
     parts, mesh_notes = reshard_checkpoint(upgraded, engine, scenario.schedule, job)
     return ConvertedStates(parts, format_notes, mesh_notes)
 
@@ -112,17 +114,19 @@ def _may_regroup(scenario: Scenario, checkpoint: Checkpoint) -> bool:
     return is_stacked and any(saved.get(key) != now[key] for key in ("name", "block", "actors", "workers_per_actor"))
 
 
-def _regroup(checkpoint: Checkpoint, engine: StateSource, mesh: MeshShape) -> Sequence[SerializedBlock]:
-    """Return the unchanged states of all workers, in the groups and the form that ``engine`` has."""
+def _regroup(checkpoint: Checkpoint, engine: StateSource, mesh: MeshShape) -> Sequence[SerializedBlock] | None:
+    """Return the unchanged states of all workers, in the groups and the form that ``engine`` has.
+
+    The result is None if they include a wrapped torch optimizer's, which only its own resharding can divide.
+    """
     saved = [SavedBlock.from_bytes(data) for _, data in checkpoint.blocks]
     blocks = [SavedBlock.from_bytes(data) for _, data in engine.save()]
+    if [(one.form, one.workers) for one in saved] == [(one.form, one.workers) for one in blocks]:
+        return [SerializedBlock(*block) for block in checkpoint.blocks]
+    if any(map(is_held, tree_leaves([block.states for block in saved], is_held))):
+        return None
     workers = [state for replica in _split_blocks(saved, mesh) for state in replica]
-    kept = {(block.form, block.workers): data for block, (_, data) in zip(saved, checkpoint.blocks, strict=True)}
-    parts = []
-    for block in blocks:
-        data = kept.get((block.form, block.workers))
-        parts.append(_fill_block(block, workers, mesh) if data is None else SerializedBlock(block.workers, data))
-    return parts
+    return [_fill_block(block, workers, mesh) for block in blocks]
 
 
 def _build_saved_job(checkpoint: Checkpoint, job: Job) -> Job:

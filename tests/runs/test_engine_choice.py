@@ -17,6 +17,7 @@ from simdist.scenario.overrides import override
 INLINE = {"name": "inline", "block": "inline"}
 STACKED = {"name": "stacked", "block": "inline", "threads": 1}
 CUDA = {"device": "cuda"}
+TORCH_ADAMW = {"name": "torch.optim:AdamW", "lr": 0.01}
 ACTORS = {"name": "ray", "actors": 2}
 
 
@@ -97,6 +98,9 @@ def test_a_run_stores_its_choice(tmp_path):
             "schedule": {"name": "streaming_diloco", "every": 4, "fragments": 2, "delay": 1},
         },
         {"optimizer": {"name": "adamw", "lr": 0.01}, "compression": {"replicas": {"name": "powersgd", "rank": 1}}},
+        {"optimizer": TORCH_ADAMW, "compression": {"replicas": {"name": "error_feedback", "codec": "topk(k=3)"}}},
+        {"optimizer": TORCH_ADAMW, "schedule": {"name": "diloco", "every": 3}},
+        {"optimizer": {"name": "torch.optim:Adafactor", "lr": 0.01}, "schedule": {"name": "diloco", "every": 3}},
     ],
 )
 def test_a_checkpoint_resumes_on_another_engine(tmp_path, first, second, changes):

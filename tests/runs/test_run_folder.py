@@ -345,7 +345,7 @@ def test_the_time_line_shows_the_first_five_steps(folder: Path) -> None:
 @pytest.mark.slow
 def test_the_saved_scenario_repeats_the_run(folder: Path, tmp_path: Path) -> None:
     again = load_scenario(str(folder / "scenario.yaml"))
-    assert again == scenario()
+    assert again == scenario(engine={"name": "inline", "block": "inline"})
     one, other = summary_of(folder), summary_of(run(again, out=tmp_path / "again", progress=False))
     for key in ("params_sha256", "ledger_sha256", "simulated_seconds", "final_val_loss"):
         assert one[key] == other[key]

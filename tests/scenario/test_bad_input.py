@@ -115,7 +115,7 @@ def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
         (["engine.name=ray", "engine.workers_per_actor=5"], ["engine.workers_per_actor: got 5"]),
         (["engine.name=ray", "engine.actors=3", "engine.workers_per_actor=2"], ["engine.actors: got 3", "2 actors"]),
         (["engine.actors=2"], ["actors 2", "'inline'", "'ray'"]),
-        (["engine.block=stacked"], ["block 'stacked'", "'inline'", "'ray'"]),
+        (["engine.block=stacked"], ["block 'stacked'", "'auto'", "'ray'"]),
         (["compute.speeds.4=0.5"], ["compute.speeds: got worker 4", "from 0 to 3"]),
         (["compute.device=custom"], ["got device 'custom' without peak_flops", "50e12"]),
         (["compute.peak_flops=1e12"], ["peak_flops 1e+12", "'h100'", "'custom'"]),

@@ -233,16 +233,16 @@ def test_contention_without_overlap_gets_a_note() -> None:
     [
         ({}, True),
         ({"mesh": {"shards": 16}}, False),
-        ({"engine": {"name": "stacked"}}, False),
-        ({"engine": {"name": "ray"}}, False),
+        ({"engine": {"name": "ray", "actors": 2, "block": "stacked"}}, False),
+        ({"engine": {}}, False),
         ({"workload": MODULE | {"repeat": True}}, False),
         ({"workload": {"name": "byte_gpt"}}, False),
         ({"mesh": {"replicas": 32}, "schedule": "async_server"}, False),
     ],
 )
-def test_many_small_inline_workers_get_a_note_about_stacked(changes, expected):
-    found = notes(**{"mesh": {"shards": 32}, **changes})
-    assert any("--engine stacked" in note for note in found) == expected
+def test_many_small_workers_on_actors_get_a_note_about_stacking(changes, expected):
+    found = notes(**{"mesh": {"shards": 32}, "engine": {"name": "ray", "actors": 2}, **changes})
+    assert any("batches them" in note for note in found) == expected
 
 
 @pytest.mark.parametrize("offload", [False, True])
