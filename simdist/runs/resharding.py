@@ -8,14 +8,12 @@ from operator import attrgetter
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from simdist.engines.checkpoint_state import META, SavedBlock, SerializedBlock, StateSource
 from simdist.engines.cohort.stacked_block import block_submesh
 from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError
-from simdist.optimizers.torch_bridge.resharding import is_held
-from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
+from simdist.parallelism.resharding.cohorts import has_wrapped_optimizer, select_worker, stack_workers
 from simdist.parallelism.resharding.tensors import Grid
 from simdist.parallelism.shard_dims import select_shard_dims
 from simdist.program import MeshShape
@@ -123,7 +121,7 @@ def _regroup(checkpoint: Checkpoint, engine: StateSource, mesh: MeshShape) -> Se
     blocks = [SavedBlock.from_bytes(data) for _, data in engine.save()]
     if [(one.form, one.workers) for one in saved] == [(one.form, one.workers) for one in blocks]:
         return [SerializedBlock(*block) for block in checkpoint.blocks]
-    if any(map(is_held, tree_leaves([block.states for block in saved], is_held))):
+    if any(has_wrapped_optimizer(block.states) for block in saved):
         return None
     workers = [state for replica in _split_blocks(saved, mesh) for state in replica]
     return [_fill_block(block, workers, mesh) for block in blocks]

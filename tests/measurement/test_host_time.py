@@ -46,21 +46,21 @@ def test_a_collective_counts_all_threads_but_no_more_than_its_duration(monkeypat
 def test_the_update_bears_the_cost_of_the_overlap_policy(monkeypatch, policy, shards, optimizer, expected):
     def time_steps(timed, *_):
         if timed.overlap.policy == "none":
-            return {"forward": 1, "backward": 2, "optimizer": 3}, CpuUse(4, 5, 6)
-        return {"forward": 1.5, "backward": 6, "optimizer": 0.5}, CpuUse(7, 8, 9)
+            return {"forward": 1, "backward": 2, "optimizer": 3}, CpuUse(4, 5, 6), []
+        return {"forward": 1.5, "backward": 6, "optimizer": 0.5}, CpuUse(7, 8, 9), []
 
     monkeypatch.setattr(ranks, "_time_steps", time_steps)
     replicated = override(scenario(), {"mesh.replicas": 2, "mesh.shards": shards, "overlap": policy})
-    phases, use = ranks._time_computation(replicated, None, None, is_alone=True)
+    phases, use, _ = ranks._time_computation(replicated, None, None, is_alone=True)
     assert phases == {"forward": 1, "backward": 2, "optimizer": optimizer}
     assert use == expected
 
 
 def test_a_faster_overlapped_job_shortens_all_phases_alike(monkeypatch):
     jobs = iter([{"forward": 2, "backward": 4, "optimizer": 2}, {"forward": 1, "backward": 2.5, "optimizer": 0.5}])
-    monkeypatch.setattr(ranks, "_time_steps", lambda *_: (next(jobs), CpuUse(0, 0, 0)))
+    monkeypatch.setattr(ranks, "_time_steps", lambda *_: (next(jobs), CpuUse(0, 0, 0), []))
     replicated = override(scenario(), {"mesh.replicas": 2, "overlap": "dataflow"})
-    phases, _ = ranks._time_computation(replicated, None, None, is_alone=True)
+    phases, *_ = ranks._time_computation(replicated, None, None, is_alone=True)
     assert phases == {"forward": 1, "backward": 2, "optimizer": 1}
 
 

@@ -9,9 +9,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from simdist.optimizers.torch_bridge.resharding import is_held, select_held, stack_held
 from simdist.parallelism.resharding.tensors import Grid, select
+
+
+def has_wrapped_optimizer(state: Any) -> bool:
+    """Return whether plain data has a torch optimizer's state, which must be resharded between splitting and use."""
+    return any(map(is_held, tree_leaves(state, is_held)))
 
 
 def select_worker(state: Any, replica: int, shard: int) -> Any:
