@@ -431,7 +431,8 @@ class LockstepBlock:
                     answers, ops = self.resolver.resolve(waves)
                     self.resolver.wave += 1
                 elif waves[0].record is None:
-                    answers, ops, section = [(None,)], (), len(record)
+                    answers, ops = [(None,)], ()
+                    section = len(record)
                 else:
                     answers, ops = [(tuple(record[section:]),)], waves[0].record
                     del record[section:]

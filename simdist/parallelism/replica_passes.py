@@ -289,7 +289,8 @@ class _StepPasses:
         if key not in stacks.records:
             # The record needs only shapes. The copy shares the parameters that stay gathered between rounds.
             recorder = copy(self)
-            recorder._has_zero_gradients, recorder.reduced = True, {}
+            recorder._has_zero_gradients = True
+            recorder.reduced = {}
             await recorder._run_micro_batches(micros)
             del recorder
             stacks.records[key] = await end_section(())

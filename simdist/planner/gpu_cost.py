@@ -16,6 +16,7 @@ from simdist.scenario.overrides import override
 from simdist.timing.compute.device_specs import devices
 
 #: The emulator's step on one GPU, over the planned step of a plain compiled loop on the same global batch.
+#: It is assumed, not measured.
 EMULATION_SLOWDOWN = 1.3
 #: The settings that a plain loop shares with the run.
 _LOOP_KEYS = ("workload", "optimizer", "dtype", "precision", "activation_checkpointing")

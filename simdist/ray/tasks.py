@@ -217,7 +217,8 @@ def run_folder_jobs(
                 call, losses = queue.popleft()
                 needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": gpus}
                 stream, state = _submit(call, losses, into / call.name, bool(here), marker, {**options, **needs})
-                running[stream], state.gpus = state, gpus
+                state.gpus = gpus
+                running[stream] = state
             ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS)
             if not ready and not shortage:
                 silence.check()

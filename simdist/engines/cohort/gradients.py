@@ -81,7 +81,8 @@ class WorkerGradients:
         the sum of a single such group.
         """
         members = len(groups[0])
-        step, fitting = 1, 1.0
+        step = 1
+        fitting = 1.0
         if self.objective.vectorises or members > 1 or self.objective.splits:
             params = self._at_worker(self._params, groups[0][0])
             kept = self._kept(groups[0][0], params)
