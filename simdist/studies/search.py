@@ -156,9 +156,10 @@ class CoordinateSearch:
         """
         while True:
             line = [self._best.moved(key, value) for value in self._axes[key]]
-            self._best = min(
-                (point for point in line if point in self._trials), key=lambda point: self._trials[point].loss
-            )
+            # A key without an effect keeps its value, but a search in which all trials diverge moves to lower ones.
+            kept = [self._best] * math.isfinite(self._trials[self._best].loss)
+            tried = (point for point in (*kept, *line) if point in self._trials)
+            self._best = min(tried, key=lambda point: self._trials[point].loss)
             best = self._trials[self._best]
             if math.isfinite(best.loss) and (rest := [seed for seed in self._seeds if seed not in best.results]):
                 # A pruned trial is now the best, so run its remaining seeds.

@@ -130,3 +130,9 @@ def test_what_diverges_leads_to_smaller_values() -> None:
 def test_grids_that_cannot_go_on_are_refused(values: list[float]) -> None:
     with pytest.raises(InputError, match=r"lr: got \[.*at least two"):
         TuningGrid.from_values("lr", values, anything)
+
+
+def test_a_key_without_an_effect_keeps_its_value_and_is_bracketed():
+    result, trials = found(lambda seed, lr, unused: abs(math.log(lr)), {"lr": [0.5, 1.0, 2.0], "unused": [1, 2, 4]})
+    assert result.chosen.changes == {"lr": 1.0, "unused": 2}
+    assert (result.bracketed, len(trials)) == ({"lr": True, "unused": True}, 5)
