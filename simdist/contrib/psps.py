@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial, reduce
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,7 +12,7 @@ from simdist.optimizers import Closure, Decay, Rule, Stack, StepInputs
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
-from simdist.settings import IterationCount, PositiveFloat
+from simdist.settings import IterationCount, PositiveFloat, Tuned
 
 _MIN_SQUARED_NORM = 1e-13
 
@@ -49,7 +49,7 @@ class PSPS(Rule):
     """
 
     name: str = "psps"
-    lr: PositiveFloat = 1.0
+    lr: Annotated[PositiveFloat, Tuned()] = 1.0
     preconditioner: Literal["hutchinson", "none"] = "hutchinson"
     beta: Decay = 0.999
     alpha: PositiveFloat = 0.1

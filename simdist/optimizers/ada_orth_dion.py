@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import model_validator
 from torch import Tensor
@@ -13,7 +13,7 @@ from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
 from simdist.optimizers.low_rank.power_iteration import LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
-from simdist.settings import Fraction
+from simdist.settings import Fraction, Tuned
 
 
 @optimizers.register("ada_orth_dion")
@@ -43,7 +43,7 @@ class AdaOrthDion(RightFactorSettings, AdaptiveRankOptimizer):
 
     name: Literal["ada_orth_dion"] = "ada_orth_dion"
     error_feedback: Literal["paper", "code"] = "paper"
-    beta: Fraction = 1.0
+    beta: Annotated[Fraction, Tuned(is_decay=True)] = 1.0
     scale: Scale = "none"
 
     @model_validator(mode="after")

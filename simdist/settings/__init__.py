@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias, TypeVar
 
@@ -33,6 +34,17 @@ else:
 
         def __class_getitem__(cls, item: Any) -> Any:
             return item
+
+
+@dataclass(frozen=True)
+class Tuned:
+    """Marks a number in an ``Annotated`` type as one that the default grids of a study include.
+
+    Attributes:
+        is_decay: whether it is the coefficient of a moving average, as opposed to a learning rate.
+    """
+
+    is_decay: bool = False
 
 
 def is_built_in(component: object) -> bool:

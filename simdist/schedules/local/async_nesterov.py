@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import torch
 from torch import Tensor
 
 from simdist.program import Worker
-from simdist.settings import Fraction, PositiveFloat, PositiveInt, Settings
+from simdist.settings import Fraction, PositiveFloat, PositiveInt, Settings, Tuned
 
 
 class NesterovState(NamedTuple):
@@ -35,8 +35,8 @@ class DelayedNesterov(Settings):
         momentum_share: c, the share of the momentum that the pushes between its updates apply. At most 1 / N.
     """
 
-    lr: PositiveFloat = 0.7
-    momentum: Fraction = 0.9
+    lr: Annotated[PositiveFloat, Tuned()] = 0.7
+    momentum: Annotated[Fraction, Tuned(is_decay=True)] = 0.9
     buffer_size: PositiveInt | None = None
     momentum_share: Fraction = 0.0
 

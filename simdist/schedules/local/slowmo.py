@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Decay, Rule
@@ -11,7 +11,7 @@ from simdist.parallelism.outer_optimizer import OuterLoopState
 from simdist.program import Worker
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
 from simdist.schedules.schedule import schedules
-from simdist.settings import PositiveFloat, PositiveInt
+from simdist.settings import PositiveFloat, PositiveInt, Tuned
 
 
 @schedules.register("slowmo")
@@ -36,7 +36,7 @@ class SlowMo(OuterLoopSchedule):
     name: str = "slowmo"
     every: PositiveInt = 48
     momentum: Decay = 0.5
-    lr: PositiveFloat = 1.0
+    lr: Annotated[PositiveFloat, Tuned()] = 1.0
     inner_state: Literal["keep", "reset"] = "keep"
 
     @property
