@@ -1,56 +1,128 @@
-"""Print the trials behind the learning rates and the outer momentum of a planned study's toy.
+"""Tune every family of a planned study's toy alike, and write the values that the toy uses. See README.md.
 
-python -m analysis.search.tune_toy
+    python -m analysis.toy.tune
+
+Trials that ``trials.csv`` holds are not trained again, so repeating the command resumes it.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
+import csv
+import json
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import simdist
-from analysis.search.grid import SHAPE, describe_base
-from simdist.planner.contenders import describe_toy_method
-from simdist.planner.families import FAMILIES, Knobs, Setting
+from analysis.search.grid import describe_base
+from simdist.errors import Diverged, InputError
+from simdist.planner import contenders
+from simdist.planner.families import FAMILIES, Knobs, ModelShape, Setting
+from simdist.scenario.overrides import override
+from simdist.studies.default_grids import build_default_grids
+from simdist.studies.grid import TuningGrid
+from simdist.studies.search import CoordinateSearch, RunLosses
 
-STEPS = 600
+TRIALS_FILE = Path(__file__).with_name("trials.csv")
+SETTINGS_FILE = Path(contenders.__file__).with_name("toy_settings.json")
+STEPS = 1200
 SEED = 100
-#: Optimizers that average exactly have the same losses on one replica, which is faster.
+TRIALS = 24
+SHAPE = ModelShape(width=64)
+#: Methods that average exactly have the same losses on one replica, which is faster.
 ONE_REPLICA = {"mesh.replicas": 1, "workload.batch": 8}
-FLOAT32: dict[str, Any] = {"wire": {}}
+_LOCAL = Knobs(every=12, bits=2)
+_OUTER = {"schedule.outer.momentum": 0.6}
+_AUXILIARY = {"optimizer.auxiliary.lr": 0.01}
+#: By family, the setting that is tuned, the family from whose result its search starts, and its other starting values.
+DESIGN: dict[str, tuple[Knobs, str | None, dict[str, Any]]] = {
+    "AdamW": (Knobs(), None, {"optimizer.name": "grouped_adamw", "optimizer.lr": 0.01, **_AUXILIARY}),
+    "Muon": (Knobs(), None, {"optimizer.lr": 0.02, **_AUXILIARY}),
+    "Orth-Dion": (Knobs(rank=1 / 4), None, {"optimizer.lr": 0.08, **_AUXILIARY}),
+    "Streaming DiLoCo": (_LOCAL, "AdamW", _OUTER),
+    "Streaming Muon": (_LOCAL, "Muon", _OUTER),
+    "MuLoCo": (_LOCAL, "Muon", _OUTER),
+    "DiLoCo": (_LOCAL, "AdamW", _OUTER),
+    "SparseLoCo": (Knobs(every=12), "AdamW", {"schedule.outer.lr": 0.25}),
+    "PowerSGD": (Knobs(rank=1 / 16), "AdamW", {}),
+    "DeMo": (Knobs(k=32), None, {"optimizer.lr": 0.008}),
+}
+_EXACT = ("AdamW", "Muon", "Orth-Dion")
 
 
-def train(family: str, knobs: Knobs, changes: Mapping[str, Any]) -> float:
-    """Train one trial, and print and return its final loss."""
-    setting = Setting(next(one for one in FAMILIES if one.label == family), knobs)
-    settings = {**describe_toy_method(setting, SHAPE), **FLOAT32, **changes, "seed": SEED}
-    run = simdist.run(simdist.Scenario.from_dict(describe_base(STEPS)), settings=settings, progress=False)
-    loss = float(run.summary["final_val_loss"])
-    print(f"{setting.name} {dict(changes)}: {loss:.4f}", flush=True)
-    return loss
+def describe_start(family: str, chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the values at which a family's search starts, given the results of the families before it."""
+    _, parent, values = DESIGN[family]
+    return {**chosen[parent], **values} if parent else values
 
 
-def search_rate(family: str, knobs: Knobs, start: float, changes: Mapping[str, Any], key: str = "optimizer.lr") -> None:
-    """Try rates at factors of two around ``start``, until the best is at no edge."""
-    losses: dict[float, float] = {}
-    rates = [start / 2, start, 2 * start]
-    while rates:
-        losses |= {rate: train(family, knobs, {**changes, key: rate}) for rate in rates}
-        best = min(losses, key=losses.__getitem__)
-        rates = [rate for rate in (best / 2, 2 * best) if rate not in losses]
+def build_scenario(family: str, values: Mapping[str, Any]) -> simdist.Scenario:
+    """Return the toy with a family's tuned setting at some values."""
+    setting = Setting(next(found for found in FAMILIES if found.label == family), DESIGN[family][0])
+    base = simdist.Scenario.from_dict({**describe_base(STEPS), "wire": {}, "seed": SEED})
+    method = override(base, setting.build_overrides(SHAPE) | (ONE_REPLICA if family in _EXACT else {}))
+    return override(method, values)
+
+
+def read_trials() -> dict[tuple[str, str], float]:
+    """Return the stored final losses by family and by the JSON of the tuned values."""
+    if not TRIALS_FILE.exists():
+        return {}
+    with TRIALS_FILE.open(encoding="utf-8") as file:
+        return {(row["family"], row["values"]): float(row["loss"]) for row in csv.DictReader(file)}
+
+
+def train_trial(family: str, values: Mapping[str, Any]) -> float:
+    """Return a trial's final validation loss, which is infinite if it diverges. A new trial is trained and stored."""
+    key = family, json.dumps(values, sort_keys=True)
+    if key not in (trials := read_trials()):
+        try:
+            loss = simdist.run(build_scenario(family, values), progress=False).summary["final_val_loss"]
+        except Diverged:
+            loss = math.inf
+        with TRIALS_FILE.open("a", encoding="utf-8", newline="") as file:
+            rows = [("family", "values", "loss")] * (not trials) + [(*key, f"{loss:.6f}")]
+            csv.writer(file, lineterminator="\n").writerows(rows)
+    return read_trials()[key]
+
+
+def _is_valid(scenario: simdist.Scenario, key: str, value: Any) -> bool:
+    try:
+        override(scenario, {key: value})
+    except InputError:
+        return False
+    return True
+
+
+def tune_families(train: Callable[[str, Mapping[str, Any]], float] = train_trial) -> dict[str, dict[str, Any]]:
+    """Return each family's best values, and print its first and best loss."""
+    chosen: dict[str, dict[str, Any]] = {}
+    for family in DESIGN:
+        start = describe_start(family, chosen)
+        scenario = build_scenario(family, start)
+        grids = {
+            key: TuningGrid.from_values(key, values, partial(_is_valid, scenario, key))
+            for key, values in build_default_grids(scenario).items()
+        }
+        search = CoordinateSearch(grids, [SEED], TRIALS)
+        while search.asked:
+            search.answer([RunLosses(train(family, start | trial.changes), math.inf) for trial, _ in search.asked])
+        assert search.result is not None
+        chosen[family] = start | search.result.chosen.changes
+        open_keys = [key for key, is_bracketed in search.result.bracketed.items() if not is_bracketed]
+        losses = f"{search.trials[1].loss:.3f} to {search.result.chosen.loss:.3f}"
+        print(f"{family}: {losses} in {len(search.trials)} trials; not bracketed: {open_keys}", flush=True)
+    return chosen
 
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
-    search_rate("AdamW", Knobs(), 0.005, ONE_REPLICA)
-    search_rate("Muon", Knobs(), 0.01, ONE_REPLICA)
-    search_rate("Orth-Dion", Knobs(rank=1 / 4), 0.02, ONE_REPLICA)
-    search_rate("DeMo", Knobs(k=32), 0.002, {})
-    search_rate("SparseLoCo", Knobs(every=8), 1.0, {}, "schedule.outer.lr")
-    for family in ("Streaming Muon", "MuLoCo"):
-        for momentum in (0.3, 0.6, 0.9):
-            train(family, Knobs(every=6, bits=2), {"schedule.outer.momentum": momentum})
+    warnings.simplefilter("ignore")
+    SETTINGS_FILE.write_text(json.dumps(tune_families(), indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
