@@ -39,22 +39,27 @@ class LazyValue:
     def map_pieces(self, axis: int, use: Callable[[Tensor], tuple[Tensor, T]]) -> tuple[Tensor, T]:
         """Evaluate the value in pieces along the leading ``axis``, and call ``use`` with each.
 
-        The first piece covers one index of the axis, and its size in bytes determines the length of later pieces.
+        The first piece is so short that it fits even if each worker's value is as large as its whole group's operands.
+        Its size in bytes determines the length of later pieces.
 
         Returns:
             The tensors that ``use`` returns, concatenated along ``axis``, and its second result for the first piece.
         """
         count = max(x.shape[axis] for x in self.operands)
-        piece = self._evaluate(axis, 0, 1)
-        step = max(1, scale_budget(PIECE_BYTES, piece) // max(1, piece.nbytes))
+        budget = scale_budget(PIECE_BYTES, self.operands[0])
+        group = max(x.shape[1 - axis] for x in self.operands)
+        largest = group * sum(x.nbytes // x.shape[axis] for x in self.operands)
+        done = min(count, max(1, budget // max(1, largest)))
+        piece = self._evaluate(axis, 0, done)
+        step = max(1, done * budget // max(1, piece.nbytes))
         part, details = use(piece)
-        if count == 1:
+        if done == count:
             return part, details
         # Parts that were kept until the end would split the freed memory, so that no later piece would fit into it.
         joined = part.new_empty((*part.shape[:axis], count, *part.shape[axis + 1 :]))
-        joined.narrow(axis, 0, 1).copy_(part)
+        joined.narrow(axis, 0, done).copy_(part)
         del piece, part
-        for first in range(1, count, step):
+        for first in range(done, count, step):
             length = min(step, count - first)
             joined.narrow(axis, first, length).copy_(use(self._evaluate(axis, first, length))[0])
         return joined, details

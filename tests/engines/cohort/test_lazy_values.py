@@ -66,3 +66,13 @@ def test_stacked_engine_materializes_one_lazy_value_at_a_time(engine: str) -> No
 
     run(engine, ask, MESH)
     assert most == (4 * MESH.workers if engine == "inline" else 1)
+
+
+@pytest.mark.parametrize(("budget", "lengths"), [(1, [1] * 5), (64, [1, 2, 2]), (128, [2, 3]), (320, [5])])
+def test_the_pieces_are_as_long_as_the_budget_allows(budget, lengths, monkeypatch):
+    monkeypatch.setattr(lazy, "PIECE_BYTES", budget)
+    x = torch.arange(40.0).view(5, 2, 4)  # 32 bytes per replica, and twice as many at most in a value of two shards
+    pieces = []
+    joined, _ = lazy.LazyValue(torch.neg, (x,)).map_pieces(0, lambda piece: (piece, pieces.append(len(piece))))
+    assert pieces == lengths
+    assert torch.equal(joined, -x)
