@@ -24,15 +24,16 @@ def skip_empty_means(compute_loss: Callable[[], Tensor]) -> Tensor:
     Args:
         compute_loss: Loads the parameters and buffers, and runs the forward pass.
     """
-    loss, zero = compute_loss(), 0.0
+    loss = compute_loss()
     if loss.is_meta:
         return loss
-    if loss.isnan():
-        with _EmptyMeanMode():
-            loss, zero = compute_loss(), UNLABELED_LOSS
-    if loss == 0:  # a perfect cross entropy is a negative zero too
+    if not loss.isnan():
+        return loss + 0.0  # a perfect cross entropy is a negative zero too, and this sum is a positive one
+    with _EmptyMeanMode():
+        loss = compute_loss()
+    if loss == 0:
         loss = loss.clone()
-        loss.detach().fill_(zero)
+        loss.detach().fill_(UNLABELED_LOSS)
     return loss
 
 
