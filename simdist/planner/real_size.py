@@ -34,6 +34,7 @@ from simdist.planner.setup_text import (
 from simdist.planner.site_selection import plan_method_alone
 from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
 from simdist.planner.step_surface import fit_step_surface
+from simdist.planner.trainable_scenario import describe_training
 from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.reports.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
@@ -189,7 +190,10 @@ def compare_plans(
     }
     assumed = {label: parts for label, one in carried.items() if (parts := _list_assumed(plans[label].scenario, one))}
     comparison = replace(comparison, carried_over=carried, assumed_traffic=assumed, caption=summarize_cluster(base))
-    scenarios = {label: estimate.scenario.to_dict() for label, estimate in plans.items()}
+    scenarios = {
+        label: describe_training(estimate.scenario, estimate.global_batch, comparison.tokens)
+        for label, estimate in plans.items()
+    }
     surfaces = {label: fit_step_surface(estimate) for label, estimate in planned.items() if maps_links}
     comparison = replace(comparison, latency=find_one_way_latency(base), surfaces=surfaces, scenarios=scenarios)
     if unplanned := [label for label in methods if label not in choices]:

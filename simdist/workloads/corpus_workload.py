@@ -25,7 +25,7 @@ class CorpusWorkload(Workload):
     Attributes:
         corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), ``fineweb``
             (up to ten billion GPT-2 tokens, downloaded as needed), ``file:PATH`` (a file, folder or glob pattern), or a
-            URL.
+            URL. With ``???``, the scenario can be planned, and a run asks for the data.
         validation: The validation files, as ``file:PATH`` or a URL. If null, they are the files of ``corpus`` with
             names such as ``val.bin``, or else a tenth of the corpus is held out.
         format: Format of the files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...

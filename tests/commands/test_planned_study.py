@@ -68,7 +68,9 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     step_seconds = read_point(fastest)["step_seconds"]
     tokens = 1e9 * found["multipliers"][own["method"]]["value"]
     assert found["answer"]["seconds"] == pytest.approx(tokens / own["global_batch"] * step_seconds)
-    assert simdist.plan(load_scenario(str(scenario), [])).step_seconds == pytest.approx(step_seconds)
+    answer = load_scenario(str(scenario), [])
+    assert simdist.plan(answer).step_seconds == pytest.approx(step_seconds)
+    assert (answer.steps * own["global_batch"], answer.workload.corpus) == (pytest.approx(1e9, rel=0.01), "???")
 
     status, printed, errors = call("report", folder, *written.scaled_from.options, "--out=again", "--json")
     assert status == 0, errors

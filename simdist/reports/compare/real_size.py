@@ -97,7 +97,7 @@ class RealSizeComparison:
         omissions: sentences on the methods that are not ranked across sites, or whose multipliers may be too high.
         latency: the cluster's own one-way latency in seconds.
         surfaces: by choice across sites, patches of the seconds of a step and of its compute, if they were requested.
-        scenarios: by choice, the planned scenario as plain data.
+        scenarios: by choice, the planned scenario as plain data, set up to train on ``tokens``.
     """
 
     choices: Mapping[str, Choice]

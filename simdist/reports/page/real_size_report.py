@@ -34,7 +34,8 @@ FIGURE = "time_vs_bandwidth"
 SCENARIO = "fastest.yaml"
 _SCENARIO_COMMENT = """\
 # For `simdist plan FILE` and simdist.optim.build_optimizer. The next report replaces this file.
-# In a copy, set the learning-rate schedule, and tune the rates and the outer momentum on the real model.
+# It trains on {tokens}. A run of about {needed} should reach the baseline's loss.
+# To train a copy, set its data, and tune the rates and the momenta on the real model.
 """
 #: The multiples of the cluster's bandwidth at which the table gives times.
 _TABLE_FACTORS = (0.1, 1.0, 10.0)
@@ -87,11 +88,11 @@ def build_answer_table(comparison: RealSizeComparison) -> Table:
 
 
 def format_fastest_scenario(comparison: RealSizeComparison) -> str:
-    """Return the YAML of the fastest choice, with the steps that it needs."""
+    """Return the YAML of the fastest choice."""
     label = comparison.answer.fastest
-    tokens = comparison.get_multiplier(label).value * comparison.tokens
-    steps = math.ceil(tokens / comparison.choices[label].global_batch)
-    return _SCENARIO_COMMENT + dump_settings({**comparison.scenarios[label], "label": label, "steps": steps})
+    needed = format_count(comparison.get_multiplier(label).shown * comparison.tokens)
+    comment = _SCENARIO_COMMENT.format(tokens=f"{format_count(comparison.tokens)} {comparison.unit}", needed=needed)
+    return comment + dump_settings({**comparison.scenarios[label], "label": label})
 
 
 def list_real_size_tables(comparison: RealSizeComparison) -> list[Table]:

@@ -32,6 +32,8 @@ from simdist.workloads.partition import LABEL_FIELDS, SOURCE_FIELDS, Partition
 _NAMES = ("stdlib", "torch", "kjv", "fineweb")
 #: Where The Pile and RedPajama store the source.
 _NESTED_FIELDS = ("meta.source", "metadata.source", "meta.pile_set_name", "meta.redpajama_set_name")
+#: The corpus of a scenario that can be planned, but that trains only once the user has chosen its data.
+MISSING_CORPUS = "???"
 
 
 def check_corpus_spec(spec: str) -> str:
@@ -40,7 +42,7 @@ def check_corpus_spec(spec: str) -> str:
     Raises:
         InputError: If the corpus name is unknown.
     """
-    if spec in _NAMES:
+    if spec in (*_NAMES, MISSING_CORPUS):
         return spec
     if spec.startswith("file:") and len(spec) > len("file:"):
         return f"file:{resolve_absolute_path(spec.removeprefix('file:'))}"
@@ -81,7 +83,11 @@ def load_corpus(
         InputError: If the name or format is unknown, an optional dependency or a file is missing, a file does not match
             the format, or the corpus is empty.
     """
-    check_corpus_spec(spec)
+    if check_corpus_spec(spec) == MISSING_CORPUS:
+        raise InputError(
+            f"workload.corpus: got {spec!r}, which asks for your data; expected file:PATH, a URL or one of "
+            f"{', '.join(_NAMES)}, as in --set workload.corpus=fineweb"
+        )
     check_format(format)
     check_text_mapping(fields)
     is_chosen = bool(fields) or field != DEFAULT_TEXT_FIELD
