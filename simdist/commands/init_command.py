@@ -68,9 +68,9 @@ NETWORKS = {
 #: The imported optimizers, the scenario's own, and the methods of the study. Orth-Dion saves bytes between sites.
 OPTIMIZERS = {
     "hsdp": (
-        "AdamW, OrthDion",
+        "GroupedAdamW, OrthDion",
         "OrthDion(lr=0.02, rank=8)",
-        '{"AdamW": {"optimizer": AdamW(lr=0.003)}, "Orth-Dion": {}}',
+        '{"AdamW": {"optimizer": GroupedAdamW(lr=0.003)}, "Orth-Dion": {}}',
     ),
     "": ("AdamW", "AdamW(lr=0.003)", '{"fp32": {}, "int8": {"wire.grads": "int8"}}'),
 }
@@ -124,13 +124,15 @@ def study() -> StudySettings:
     """Define the methods to compare. The first is the baseline."""
     # each method trains to the end of this decay, at the lengths that enclose the baseline's final loss
     cooldown = LearningRate(shape="linear", decay_fraction=0.2)
+    base = Scenario(**{**dict(scenario()), "lr_schedule": cooldown})
+    # a Codec subclass defined in this file works too: {"wire.grads": Mine()}
+    methods: dict[str, dict[str, object]] = $methods
     return StudySettings(
         name="mine-study",
-        base=Scenario(**{**dict(scenario()), "lr_schedule": cooldown}),
-        # a Codec subclass defined in this file works too: {"wire.grads": Mine()}
-        methods=$methods,
-        # each method's learning rate is tuned on separate seeds
-        tuning=TuningSettings(over={"optimizer.lr": [0.003, 0.01, 0.03]}, seeds=(100, 101)),
+        base=base,
+        methods=methods,
+        # all learning rates and momenta of each method are tuned, on a separate seed
+        tuning=TuningSettings.for_methods(base, methods, seeds=(100,)),
         seeds=(0, 1, 2),
         networks={"network.bandwidth": ["10Mbit/s", "100Mbit/s", "1Gbit/s"]},
     )
@@ -152,7 +154,7 @@ METHODS = {
 _SCRIPT_IMPORTS = """
 from simdist import ComputeSettings, LearningRate, MeshSettings, Scenario, StudySettings, TuningSettings
 from simdist.network import Star
-from simdist.optimizers import AdamW, OrthDion
+from simdist.optimizers import GroupedAdamW, OrthDion
 from simdist.testing import check_method
 from simdist.workloads import ByteGPT
 """

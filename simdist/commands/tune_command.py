@@ -38,8 +38,6 @@ def tune_command(
         RunError: if a trial fails, or all trials of a method diverge.
     """
     tuning = validate_settings(TuningSettings, settings)
-    if not tuning.over:
-        raise InputError("got no keys to tune; expected --over KEY=V1,V2,..., such as optimizer.lr=0.003,0.01,0.03")
     if isinstance(found, Sweep) and (found.over or found.fixed or found.global_batch or not found.methods):
         raise InputError(
             "got a sweep that varies or fixes keys; expected a scenario, or a sweep that defines only methods"
@@ -47,6 +45,8 @@ def tune_command(
     base, methods = (
         (found.base, found.methods) if isinstance(found, Sweep) else (found, {found.label or found.name: {}})
     )
+    if not tuning.over:
+        tuning = TuningSettings.for_methods(base, methods, **tuning.model_dump(include={"seeds", "trials", "metric"}))
     folder = out or Path("runs") / f"{found.name}-tuning"
     with SweepProgress(not options.quiet, apart=options.as_json) as board:
         publish = Exporter(options.track, board.warn_once)

@@ -33,7 +33,7 @@ def _below_one(value: float) -> float:
     return value
 
 
-#: Decay rate of a moving average or sum, in [0, 1); 0 keeps no history.
+#: Decay rate of a moving average or sum, in [0, 1); 0 keeps no history. The default grids of a study tune it.
 Decay = Annotated[Fraction, AfterValidator(_below_one), Tuned(is_decay=True)]
 
 #: Optimizer state by parameter name and field, unsharded and without the stack dimension.

@@ -11,9 +11,11 @@ from simdist.files.folder_format import dump_settings
 from simdist.reports.compare.planned_studies import StudyPlan
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
+from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Budgets, FolderName, Label
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import to_plain_data
+from simdist.studies.default_grids import build_default_grids
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 
@@ -76,6 +78,19 @@ class TuningSettings(Settings):
             if untuned := sorted(values.keys() - self.grids(label).keys()):
                 raise ValueError(f"start: got {', '.join(untuned)} for {label!r}; expected keys that have a grid")
         return self
+
+    @classmethod
+    def for_methods(cls, base: Scenario, methods: Mapping[str, Mapping[str, Any]], **settings: Any) -> TuningSettings:
+        """Return a search over all learning rates and momenta of each method, which starts at its own values.
+
+        These include the auxiliary and the outer optimizer's.
+
+        Args:
+            base, methods: those of the study.
+            settings: ``seeds``, ``trials`` and ``metric``.
+        """
+        grids = {label: build_default_grids(override(base, changes)) for label, changes in methods.items()}
+        return cls(methods=grids, **settings)
 
     def grids(self, label: str) -> Mapping[str, list[Any]]:
         """Return the tuned keys of one method and their initial grids."""

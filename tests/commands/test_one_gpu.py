@@ -153,7 +153,10 @@ def test_the_template_follows_its_size_and_tunes_all_methods_alike(call):
     assert [*methods] == ["AdamW", "Muon", "Orth-Dion", "MuLoCo"]
     for label, method in methods.items():
         rate = method.optimizer.lr
-        assert study.tuning.grids(label) == {"optimizer.lr": [rate / 2, rate, 2 * rate]}
+        grids = study.tuning.grids(label)
+        assert grids["optimizer.lr"] == pytest.approx([rate / 2, rate, 2 * rate])
+        assert {"optimizer.auxiliary.lr", "optimizer.auxiliary.betas.1"} < grids.keys()
+        assert ("schedule.outer.momentum" in grids) == (label == "MuLoCo")
         assert override(method, {"optimizer.lr": 1.0}).optimizer.auxiliary == study.base.optimizer.auxiliary
         assert method.steps % method.schedule.cycle == 0
 

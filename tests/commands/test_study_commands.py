@@ -28,6 +28,17 @@ def scenario():
 FAR = {"network": {"topology": "wan", "regions": {"a": 1, "b": 1}, "latencies": [[None, "40ms"], ["40ms", None]]}}
 
 
+def test_tune_without_keys_searches_the_rate_and_the_momentum(call: Call, tmp_path: Path) -> None:
+    scenario = {**SCENARIO, "steps": 2, "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}}
+    (tmp_path / "mine.yaml").write_text(dump_yaml(scenario))
+    status, printed, errors = call("tune", "mine.yaml", "--seeds=5", "--trials=5", "--json")
+    assert status == 0, errors
+    result = json.loads(printed)
+    [method] = result["methods"].values()
+    assert [*method["chosen"]] == ["optimizer.lr", "optimizer.momentum"]
+    assert (result["seeds"], result["budget"]) == ([5], 5)
+
+
 @pytest.mark.slow
 def test_tune_prints_what_it_has_tried(call: Call, tmp_path: Path) -> None:
     (tmp_path / "mine.yaml").write_text(dump_yaml({**SCENARIO, "name": "mine"}))
@@ -70,7 +81,6 @@ def test_a_study_is_one_command_and_its_folder_repeats_it(call: Call, tmp_path: 
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        (["tune", "mine.py"], "no keys .*--over"),
         (["tune", "mine.py", "--over=optimizer.lr=0.1"], r"optimizer.lr: got \[0.1\].* two"),
         (["tune", "mine.py", "--over=optimizer.lr=0.1,0.2", "--metric=loss"], "metric: got 'loss'"),
         (["tune", "mine.py", "--over=optimizer.lr=0.1,0.2", "--seeds=a"], "seeds.0: got 'a'"),

@@ -256,8 +256,8 @@ def tune(
 ) -> dict[str, Any]:
     """Tune hyperparameters with a growing grid search.
 
-    --over gives the initial grid, most important key first. The grid grows until the best value is bracketed. Report
-    final results on other seeds. All trials are kept, and rerunning the command resumes the search.
+    It tunes all learning rates and momenta, or the grids of --over, most important key first. A grid grows until its
+    best value is bracketed. Report final results on other seeds. Rerunning the command resumes the search.
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.tune_command import tune_command
