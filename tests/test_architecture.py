@@ -161,6 +161,7 @@ COMPARISON_SCRIPTS = (
     "analysis/findings/*.py",
     "analysis/verdicts/*.py",
     "analysis/search/*.py",
+    "analysis/toy/*.py",
     "analysis/gallery.py",
     "analysis/attacker_share.py",
 )

@@ -20,15 +20,14 @@ from typing import Any
 import simdist
 from analysis.search.grid import describe_base
 from simdist.errors import Diverged, InputError
-from simdist.planner import contenders
 from simdist.planner.families import FAMILIES, Knobs, ModelShape, Setting
+from simdist.scenario.default_grids import build_default_grids
 from simdist.scenario.overrides import override
-from simdist.studies.default_grids import build_default_grids
 from simdist.studies.grid import TuningGrid
 from simdist.studies.search import CoordinateSearch, RunLosses
 
 TRIALS_FILE = Path(__file__).with_name("trials.csv")
-SETTINGS_FILE = Path(contenders.__file__).with_name("toy_settings.json")
+SETTINGS_FILE = Path(simdist.__file__).parent / "planner" / "toy_settings.json"
 STEPS = 1200
 SEED = 100
 TRIALS = 24
@@ -119,10 +118,24 @@ def tune_families(train: Callable[[str, Mapping[str, Any]], float] = train_trial
     return chosen
 
 
+def describe_settings(chosen: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return each family's best values as the toy reads them, with those of the optimizer as one section."""
+    settings = {}
+    for family, values in chosen.items():
+        optimizer = build_scenario(family, values).to_dict()["optimizer"]
+        keys = dict.fromkeys(["name", *(key.split(".")[1] for key in values if key.startswith("optimizer."))])
+        section = {key: optimizer[key] for key in keys}
+        if "auxiliary" in section:
+            section["auxiliary"] = {key: optimizer["auxiliary"][key] for key in ("lr", "betas")}
+        others = {key: value for key, value in values.items() if not key.startswith("optimizer.")}
+        settings[family] = {"optimizer": section, **others}
+    return settings
+
+
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     warnings.simplefilter("ignore")
-    SETTINGS_FILE.write_text(json.dumps(tune_families(), indent=1) + "\n", encoding="utf-8")
+    SETTINGS_FILE.write_text(json.dumps(describe_settings(tune_families()), indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

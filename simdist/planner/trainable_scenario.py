@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from simdist.optimizers.learning_rate import LearningRate
 from simdist.scenario import Scenario
+from simdist.schedules import LearningRate
 from simdist.workloads.corpus_workload import CorpusWorkload
 from simdist.workloads.data.corpus_loading import MISSING_CORPUS
 

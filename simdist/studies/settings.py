@@ -11,11 +11,11 @@ from simdist.files.folder_format import dump_settings
 from simdist.reports.compare.planned_studies import StudyPlan
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
+from simdist.scenario.default_grids import build_default_grids
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Budgets, FolderName, Label
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.settings.named_config import to_plain_data
-from simdist.studies.default_grids import build_default_grids
 
 Metric = Literal["final_val_loss", "final_train_loss"]
 

@@ -8,8 +8,8 @@ from typing import Any, get_args
 from pydantic import BaseModel
 
 from simdist.errors import InputError
-from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.scenario.scenario import Scenario
 from simdist.settings import Tuned
 
 #: The sections that make up a method. A badly set outer optimizer costs more than a momentum does, so it comes first.
