@@ -45,10 +45,10 @@ def list_grid() -> list[Setting]:
     return [setting for family in FAMILIES for setting in family.settings[PARTS.get(family.label, slice(0))]]
 
 
-def describe_base(steps: int) -> dict[str, object]:
-    """Return the toy that ``plan --study`` writes for four sites, at another length."""
+def describe_base(steps: int, sites: int = 4) -> dict[str, object]:
+    """Return the toy that ``plan --study`` writes, at another length."""
     settings = {"wire.grads": "bf16", "wire.factors": "bf16"}
-    [cluster] = build_plan_scenarios("llama3.2-1b", settings, {}, SiteLayout(4, 8, "2Gbit/s,25ms")).values()
+    [cluster] = build_plan_scenarios("llama3.2-1b", settings, {}, SiteLayout(sites, 8, "2Gbit/s,25ms")).values()
     return describe_toy(cluster) | {"steps": steps}
 
 
