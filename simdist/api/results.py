@@ -281,7 +281,7 @@ class Study(Sequence[Run]):
         ``runner_up``. The ``challenger`` would win the range with ``byte_factor`` times fewer bytes. Runs of several
         sizes or rungs are concluded separately, and a column ``rung`` names them. ``range`` gives the limits with their
         units, ``note`` says whose losses one site alone borrows, and ``missed`` names the methods that do not reach the
-        target. Where ``to`` is a crossover, ``to_low`` and ``to_high`` are its 95% interval. In a tie, ``tie_cost`` is
+        target. Where ``to`` is a crossover, ``to_low`` and ``to_high`` are its interval. In a tie, ``tie_cost`` is
         the largest fraction by which any of its methods may be slower than the best.
 
         Args:

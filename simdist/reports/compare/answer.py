@@ -14,7 +14,7 @@ from simdist.storage.labels import rate_label
 
 
 class Lead(NamedTuple):
-    """A choice's time over the fastest one's, with its 95% interval. ``high`` is None if the time is only a bound."""
+    """A choice's time over the fastest one's, with its interval. ``high`` is None if the time is only a bound."""
 
     factor: float
     low: float
@@ -25,10 +25,11 @@ class Answer(NamedTuple):
     """What is fastest at one bandwidth.
 
     Attributes:
-        seconds: the time of the fastest choice, and ``interval`` the 95% interval from its token multiplier.
+        seconds: the time of the fastest choice, and ``interval`` the interval from its token multiplier.
         leads: by choice, the fastest first.
         bandwidths: in bit/s, the limits between which a winner stays the winner, or the first of a tie is not beaten.
         is_open: for each limit, whether it is only the end of the simulated bandwidths.
+        coverage: that of all intervals; None if their width is assumed.
     """
 
     verdict: Verdict
@@ -37,6 +38,7 @@ class Answer(NamedTuple):
     leads: Mapping[str, Lead]
     bandwidths: tuple[float, float]
     is_open: tuple[bool, bool]
+    coverage: float | None
 
     @property
     def fastest(self) -> str:
@@ -56,6 +58,7 @@ class Answer(NamedTuple):
             "tie_cost": math.expm1(self.verdict.regret) if self.verdict.is_tie else None,
             "seconds": self.seconds,
             "seconds_interval": [*self.interval],
+            "coverage": self.coverage,
             "leads": {label: lead._asdict() for label, lead in self.leads.items() if label != self.fastest},
             "bandwidths": [*self.bandwidths],
         }
@@ -84,4 +87,5 @@ def find_answer(race: Race, rate: float, baseline: str | None) -> Answer:
     seconds = float(times[best])
     limits = float(grid[first]), float(grid[last])
     is_open = bool(first == 0), bool(last == len(grid) - 1)
-    return Answer(verdict, seconds, (seconds / spread, seconds * spread), leads, limits, is_open)
+    coverage = race.uncertainty.coverage if race.uncertainty else None
+    return Answer(verdict, seconds, (seconds / spread, seconds * spread), leads, limits, is_open, coverage)

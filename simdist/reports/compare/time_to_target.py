@@ -40,6 +40,7 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
             for one in comparison.ranges
         ],
         "crossovers": [one.to_dict() for one in comparison.race.crossovers if comparison.ranges],
+        "coverage": comparison.uncertainty.coverage,
     }
 
 

@@ -14,14 +14,14 @@ from typing import Any
 
 import numpy as np
 
-from simdist.reports.compare.confidence_intervals import mean_over_seeds
+from simdist.reports.compare.confidence_intervals import CONFIDENCE, mean_over_seeds
 from simdist.reports.compare.loss_metrics import CurveKind, Target, loss_curve
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.verdict import Ranking, Uncertainty, decide
 from simdist.storage.run_reader import Run
 from simdist.storage.schemas import Column
 
-#: One seed's log ratio of two methods' steps to a loss is within this distance of its mean in 95% of the cases.
+#: In the findings, one seed's log ratio of two methods' steps to a loss is this close to its mean in 95% of the cases.
 USUAL_STEP_DIFFERENCE = 0.13
 #: Likewise, the difference of their final losses, as a fraction of the loss.
 USUAL_LOSS_DIFFERENCE = 0.026
@@ -96,14 +96,15 @@ def measure_uncertainty(readings: Mapping[str, Readings], usual: float = USUAL_S
     """Return the uncertainty between each two methods, in the shape of their readings.
 
     Args:
-        usual: the half-width that is assumed for a single seed.
+        usual: the half-width that is assumed for a single seed. Other runs may spread more, so it has no coverage.
     """
     values = [*readings.values()]
     shape = np.shape(values[0].mean) if values else ()
     half_widths = np.zeros((len(values), len(values), *shape))
     for (row, one), (column, other) in combinations(enumerate(values), 2):
         half_widths[row, column] = half_widths[column, row] = _measure_pair(one, other, usual)
-    return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths)
+    coverage = CONFIDENCE if all(len(one.by_seed) > 1 for one in values) else None
+    return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths, coverage)
 
 
 def _measure_pair(one: Readings, other: Readings, usual: float) -> Column:

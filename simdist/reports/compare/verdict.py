@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -25,15 +25,22 @@ TIE = -1
 
 @dataclass(frozen=True, eq=False)
 class Uncertainty:
-    """The half-width of the 95% interval of the difference between any two choices.
+    """The half-width of the interval of the difference between any two choices.
 
     Attributes:
         indices: each choice's row and column. Choices that share their losses share an index.
         half_widths: [rows, columns, ...], with zeros on the diagonal.
+        coverage: the share of such intervals that contain the truth; None if their width is assumed.
     """
 
     indices: Mapping[str, int]
     half_widths: Column
+    coverage: float | None = None
+
+    @property
+    def name(self) -> str:
+        """What every output calls the intervals, such as ``95% interval``."""
+        return "assumed range" if self.coverage is None else f"{self.coverage:.0%} interval"
 
     def select(self, labels: Iterable[str]) -> Column:
         """Return the half-widths between some choices: [labels, labels, ...]."""
@@ -47,7 +54,7 @@ class Uncertainty:
     def add_borrowers(self, sources: Mapping[str, str]) -> Uncertainty:
         """Add choices that borrow the losses of others, as one site alone does, given label -> source."""
         borrowed = {label: self.indices[source] for label, source in sources.items()}
-        return Uncertainty({**self.indices, **borrowed}, self.half_widths)
+        return replace(self, indices={**self.indices, **borrowed})
 
 
 @dataclass(frozen=True)

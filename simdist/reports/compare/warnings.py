@@ -219,7 +219,7 @@ def list_caveats(
         if single := [label for label, count in seeds.items() if count == 1]:
             which = "each method" if len(single) == len(seeds) else list_labels(single)
             usual = f"{math.expm1(USUAL_STEP_DIFFERENCE):.0%}"
-            caveats.append(f"One seed of {which}: a lead below {usual}, the usual difference between seeds, is a tie.")
+            caveats.append(f"One seed of {which}: a lead below {usual} is a tie. Your seeds may differ more than that.")
     caveats += list_target_caveats(shown, target)
     if chosen := [method.label for method in methods if _tuned_on_reported_seeds(method)]:
         caveats.append(

@@ -64,7 +64,9 @@ def draw_speedup(comparison: Comparison) -> ReportFigure:
 
 
 def _describe_marks(comparison: Comparison) -> str:
-    text = " Shading shows the winner, and hatching a tie or a crossover's 95% interval." if comparison.ranges else ""
+    text = ""
+    if comparison.ranges:
+        text += f" Shading shows the winner, and hatching a tie or a crossover's {comparison.uncertainty.name}."
     if comparison.seeds > 1:
         text += " Lines are geometric means over seeds, with 95% confidence intervals."
     if comparison.one_site:

@@ -63,13 +63,14 @@ def mark_break_evens(
     curves: Mapping[str, TimeCurve],
     scale: float,
     styles: Mapping[str, LineStyle],
+    interval_name: str,
 ) -> None:
     """Ring each crossover with a reference method, draw its interval, and list it in the upper right corner.
 
     Args:
         scale: the seconds in a unit of the y-axis.
     """
-    lines = [(f"Faster than {crossovers[0].above} below (95% interval)", "#333333")] if crossovers else []
+    lines = [(f"Faster than {crossovers[0].above} below ({interval_name})", "#333333")] if crossovers else []
     left, right = axes.get_xlim()
     for crossover in crossovers:
         color = styles[crossover.below].color

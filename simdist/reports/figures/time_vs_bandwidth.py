@@ -67,7 +67,7 @@ def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
         limits = {(one.end.below, one.end.above) for one in comparison.ranges if one.end}
         found = find_break_evens(comparison.race, choose_reference_method(comparison))
         others = [] if {(one.below, one.above) for one in found} <= limits else found
-        mark_break_evens(axes, others, comparison.race.curves, scale, styles)
+        mark_break_evens(axes, others, comparison.race.curves, scale, styles, comparison.uncertainty.name)
     add_line_legend(figure, {label: styles[label] for label in times}, references)
     return figure
 

@@ -116,5 +116,7 @@ def _draw_panel(
     axes.set_ylim(low, high)
     set_log_ticks(axes.yaxis, low, high, plain_number)
     rows = shade_ranges(axes, race.ranges, styles)
-    mark_break_evens(axes, find_break_evens(race.select(styles), reference), curves, scale, styles)
+    assert race.uncertainty is not None  # both races are to a loss
+    crossovers = find_break_evens(race.select(styles), reference)
+    mark_break_evens(axes, crossovers, curves, scale, styles, race.uncertainty.name)
     return unit, rows

@@ -118,7 +118,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         rate = "download rate" if comparison.fixed_upload else "bandwidth"
-        intervals = " (95% intervals)" if any(fastest.end for fastest in ranges) else ""
+        intervals = f" ({comparison.uncertainty.name}s)" if any(fastest.end for fastest in ranges) else ""
         statements = [*alignment, *statements, f"Fastest to {comparison.target.goal}, by {rate} of {link}{intervals}:"]
     else:
         statements += _rank_on_one_network(comparison)

@@ -216,6 +216,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
         "unequal_conditions": export_by_rung(comparison, lambda own: [one.to_dict() for one in own.data.differences]),
         "fastest": export_by_rung(comparison, _export_ranges),
         "crossovers": export_by_rung(comparison, _export_crossovers),
+        "coverage": comparison.uncertainty.coverage,
         **({"rungs": {rung.label: build_report_data(own) for rung, own in rungs.items()}} if rungs else {}),
         "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
         "bottleneck": {

@@ -30,7 +30,7 @@ def baseline_table(comparison: Comparison) -> Table:
     for method in others:
         row: Row = [method.label, _loss_cell(comparison.data.final_losses, method.label, baseline.label)]
         rows.append([*row, *(_speedup_cells(comparison, method, baseline) if target.exists else [])])
-    note = "* The difference exceeds its 95% interval."
+    note = f"* The difference exceeds its {comparison.uncertainty.name}."
     return Table("baseline", title, header, rows, note, target=target.goal if target.exists else "")
 
 

@@ -19,6 +19,7 @@ def test_a_winner_has_its_lead_over_each_other_choice():
         "methods": ["dense"],
         "undecided": [],
         "tie_cost": None,
+        "coverage": None,
         "seconds": pytest.approx(1.1),
         "seconds_interval": pytest.approx([1.0, 1.21]),
         "leads": {

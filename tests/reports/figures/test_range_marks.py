@@ -77,7 +77,7 @@ def test_a_range_that_is_too_narrow_for_a_name_shows_markers_if_they_fit(axes):
 def test_a_break_even_has_a_ring_an_interval_and_a_line_of_text(axes):
     curves = {"Dion": {1e6: 120.0, 1e10: 120.0}, "Muon": {1e6: 30.0, 1e10: 30.0}}
     crossovers = [Crossover(1e9, 5e8, None, "Muon", "AdamW"), Crossover(1e8, None, 2e8, "Dion", "AdamW")]
-    mark_break_evens(axes, crossovers, curves, 60, STYLES)
+    mark_break_evens(axes, crossovers, curves, 60, STYLES, "95% interval")
     rings = [select(axes.lines, f"ring {label}")[0].get_xydata().tolist() for label in ("Muon", "Dion")]
     assert rings == [[[1e9, 0.5]], [[1e8, 2]]]
     intervals = [line.get_xydata().tolist() for line in select(axes.lines, "interval")]

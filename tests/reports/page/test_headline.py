@@ -10,6 +10,7 @@ from simdist.reports.compare.comparison import compare
 from simdist.reports.page.experiment_summary import describe_experiment
 from simdist.reports.page.headline import _format_ranges, format_headline_table, state_conclusion
 from simdist.reports.page.html_report import build_report_data
+from simdist.reports.summary_tables.baseline import baseline_table
 from simdist.reports.summary_tables.comparison import winners_table
 from simdist.reports.summary_tables.latex_summary import paper_table
 from simdist.reports.summary_tables.utilization import UtilizationTable
@@ -55,6 +56,19 @@ def test_any_input_gives_a_few_lines_and_a_narrow_table(write_run, tmp_path, run
     assert len(conclusion.partition("Bandwidths scale")[0].splitlines()) <= 3
     assert not {"nan", "inf"} & {*conclusion.split(), *table.split()}
     assert max(map(len, table.splitlines())) <= 100
+
+
+@pytest.mark.parametrize(("counts", "coverage"), [((1, 1), None), ((2, 1), None), ((2, 2), 0.95)])
+def test_an_interval_names_a_coverage_only_if_every_method_has_several_seeds(write_run, tmp_path, counts, coverage):
+    for optimizer, count, rate, sent in zip(("adamw", "dion"), counts, (0.04, 0.02), (1e6, 1e4), strict=True):
+        for options in seeds(optimizer, [rate] * count):
+            write_run(f"{optimizer}{options['settings']['seed']}", retimed=RATES, sent=sent, **options)
+    comparison = compare([tmp_path], 2.0)
+    data = build_report_data(comparison)
+    name = "95% interval" if coverage else "assumed range"
+    assert data["coverage"] == coverage
+    assert f"({name}s):" in data["conclusion"]
+    assert name in baseline_table(comparison).note
 
 
 def test_experiment_lists_the_values_that_vary(write_run, tmp_path):
