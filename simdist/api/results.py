@@ -259,8 +259,10 @@ class Study(Sequence[Run]):
         """Return one row per method, seed, bandwidth and target, with each method at its best hyperparameters.
 
         The columns are ``method``, ``seed``, ``bandwidth`` (bit/s; the run's own and its retimings'), ``target`` and
-        the simulated ``seconds``, which are NaN if the run misses the target. One site alone may be faster than any
-        of these runs; see :meth:`fastest`. Each size or rung has its own default target, and a column ``rung``.
+        the simulated ``seconds``, which are NaN unless the run's losses enclose the target. A run that ends before it
+        has its time in ``at_least``, and one whose first evaluation or smallest budget is beyond it, in ``at_most``.
+        One site alone may be faster than any of these runs; see :meth:`fastest`. Each size or rung has its own default
+        target, and a column ``rung``.
 
         Args:
             target: a loss, a metric as in ``"accuracy=0.9"``, or several. Defaults to the target of a report.

@@ -13,7 +13,7 @@ from simdist.reports.compare.assumptions import split_request
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.comparison_data import OWN_NETWORK
 from simdist.reports.compare.fastest_ranges import FastestRange
-from simdist.reports.compare.loss_metrics import time_to_loss
+from simdist.reports.compare.loss_metrics import Target, loss_curve, read_paid_seconds, time_to_loss
 from simdist.reports.compare.margins import Margin, export_margin
 from simdist.reports.compare.missed_targets import list_misses
 from simdist.reports.compare.rungs import split_rungs
@@ -23,7 +23,7 @@ from simdist.reports.simulation.alignment import compare_alike, list_retimed_fol
 from simdist.reports.simulation.run_simulator import RunSimulator
 from simdist.reports.summary_tables.ladder import export_by_rung
 from simdist.storage.labels import list_labels
-from simdist.storage.run_reader import Run, align_runs
+from simdist.storage.run_reader import Run, StepColumns, align_runs
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -57,17 +57,19 @@ def _list_target_times(
             for run in method.runs:
                 tables = {rate: steps for rate, steps in list_bandwidths(run).items() if rate in stored}
                 for bandwidth, steps in (tables or {math.nan: run.steps}).items():
-                    seconds = time_to_loss(steps, target.loss, target.curve)
-                    rows.append(
-                        {
-                            "method": method.label,
-                            "seed": run.seed,
-                            "bandwidth": float(bandwidth),
-                            "target": float(target.value),
-                            "seconds": math.nan if seconds is None else seconds,
-                        }
-                    )
+                    row = {"method": method.label, "seed": run.seed, "bandwidth": float(bandwidth)}
+                    rows.append(row | {"target": float(target.value)} | _read_time(run, steps, target))
     return rows
+
+
+def _read_time(run: Run, steps: StepColumns, target: Target) -> dict[str, float]:
+    """Return a run's time to the target in the column of its kind: measured, a lower bound or an upper bound."""
+    columns = dict.fromkeys(("seconds", "at_least", "at_most"), math.nan)
+    if (seconds := time_to_loss(steps, target.loss, target.curve)) is not None:
+        columns["at_most" if target.is_passed_early(steps) else "seconds"] = seconds
+    elif len(rows := loss_curve(steps, target.curve)[0]) and not run.diverged:
+        columns["at_least"] = float(read_paid_seconds(steps, target.curve)[rows[-1]])
+    return columns
 
 
 def tabulate_fastest(comparison: Comparison) -> DataFrame:

@@ -19,7 +19,7 @@ from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_prose_width, get_width, wrap
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.losses_in_time import list_timed_methods, parse_time_limit
-from simdist.reports.compare.warnings import list_target_caveats
+from simdist.reports.compare.warnings import describe_upper_bounds, list_target_caveats
 from simdist.reports.figures.bandwidth_figures import RETIME_HINT
 from simdist.reports.figures.comparison import draw_selected
 from simdist.reports.figures.print_width import parse_figure_width
@@ -170,6 +170,8 @@ def _choose_omitted(comparison: Comparison) -> list[str]:
         return []
     caveats = [one for one in build_conclusion(comparison).caveats if one not in describe_scale(comparison)]
     optional = dict.fromkeys([*comparison.notices(), *caveats, *comparison.cautions])
+    for stated in describe_upper_bounds(comparison.shown, comparison.target):
+        del optional[stated]
     heights = {text: len((wrap(text) if text in caveats else _format_note(text)).splitlines()) for text in optional}
     with redirect_stdout(StringIO()) as summary:
         _print_summary(comparison, False, caveats)
@@ -195,6 +197,7 @@ def _print_caveats(
     def list_notes(own: Comparison) -> list[str]:
         unshown = [*omitted, *([] if with_target else list_target_caveats(own.shown, own.target))]
         conditions = own.condition_notes if with_conditions else ()
+        unshown += [] if with_conditions else describe_upper_bounds(own.shown, own.target)
         notes = [*conditions, *own.notices(), *own.cautions]
         return [note for note in notes if note not in unshown]
 

@@ -9,16 +9,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from simdist.reports.compare.race import Race
-from simdist.reports.compare.verdict import Verdict
+from simdist.reports.compare.verdict import Bound, Verdict
 from simdist.storage.labels import rate_label
 
 
 class Lead(NamedTuple):
-    """A choice's time over the fastest one's, with its interval. ``high`` is None if the time is only a bound."""
+    """A choice's time over the fastest one's, with its interval. ``high`` is None if it misses the target."""
 
     factor: float
     low: float
     high: float | None
+    bound: Bound = ""
 
 
 class Answer(NamedTuple):
@@ -77,15 +78,20 @@ def find_answer(race: Race, rate: float, baseline: str | None) -> Answer:
     leads = {}
     for index in sorted(range(len(times)), key=lambda index: (index != best, times[index])):
         factor = float(times[index] / times[best])
-        spread = math.exp(ranking.half_widths[best, index])
-        is_bound = math.isinf(ranking.values[index, own])
-        leads[ranking.names[index]] = Lead(factor, factor / spread, None if is_bound else factor * spread)
+        low = factor / math.exp(ranking.half_widths[best, index])
+        high = factor * math.exp(ranking.half_widths[index, best])
+        bound = ranking.find_bound(index, best)
+        if math.isinf(ranking.values[index, own]):
+            leads[ranking.names[index]] = Lead(factor, low, None, "≥" if bound in ("", "≥") else "?")
+        else:
+            leads[ranking.names[index]] = Lead(factor, low, high, bound)
     lost = np.flatnonzero(~ranking.leads[best] if verdict.is_tie else ranking.winner != best)
     first = lost[lost < own].max(initial=-1) + 1
     last = lost[lost > own].min(initial=len(grid)) - 1
-    spread = math.exp(race.uncertainty.between(fastest, baseline)) if race.uncertainty and baseline else 1.0
+    spreads = np.exp(race.uncertainty.select([baseline, fastest])) if race.uncertainty and baseline else np.ones((2, 2))
     seconds = float(times[best])
+    interval = float(seconds / spreads[0, 1]), float(seconds * spreads[1, 0])
     limits = float(grid[first]), float(grid[last])
     is_open = bool(first == 0), bool(last == len(grid) - 1)
     coverage = race.uncertainty.coverage if race.uncertainty else None
-    return Answer(verdict, seconds, (seconds / spread, seconds * spread), leads, limits, is_open, coverage)
+    return Answer(verdict, seconds, interval, leads, limits, is_open, coverage)

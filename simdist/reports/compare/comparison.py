@@ -32,7 +32,7 @@ from simdist.reports.compare.loss_metrics import (
     choose_target,
     lacks_loss,
 )
-from simdist.reports.compare.margins import Margin, measure_margin
+from simdist.reports.compare.margins import Margin
 from simdist.reports.compare.mesh_series import MethodsByWorkers, find_mesh_series
 from simdist.reports.compare.methods import Method, find_lower_target, group_methods, share_target
 from simdist.reports.compare.metric_targets import parse_target
@@ -225,8 +225,7 @@ class Comparison:
     @cached_property
     def uncertainty(self) -> Uncertainty:
         """The uncertainty between the logarithms of the choices' times to the target."""
-        by_loss = self.data.uncertainty
-        own = replace(by_loss, half_widths=by_loss.half_widths[..., self.data.losses.index(self.target.loss)])
+        own = self.data.uncertainty.reduce(lambda by_loss: by_loss[..., self.data.losses.index(self.target.loss)])
         return own.add_borrowers({self.one_site.label: self.one_site.method}) if self.one_site else own
 
     @cached_property
@@ -276,12 +275,12 @@ class Comparison:
         return race.decide_at(race.rates[[name for name, _ in self.data.timed_networks].index(network)])
 
     def measure_margin(self, fastest: FastestRange) -> Margin | None:
-        """Return the margin by which one of :attr:`ranges` is won; None if all choices tie, or it has no curves."""
+        """Return the margin by which one of :attr:`ranges` is won; see :meth:`Race.measure_margin`."""
         if not self.ranges:
             return None
         key = (fastest.labels, fastest.low, fastest.high)
         if key not in self._margins:
-            self._margins[key] = measure_margin(self.race.curves, *key, not self.fixed_upload)
+            self._margins[key] = self.race.measure_margin(*key, not self.fixed_upload)
         return self._margins[key]
 
     @cached_property
@@ -409,6 +408,12 @@ class Comparison:
     def reaching(self) -> list[str]:
         """The methods that reach the target with every seed."""
         return [label for label, logs in self.mean_log_times.items() if np.isfinite(logs).all()]
+
+    @cached_property
+    def upper_bounds(self) -> list[str]:
+        """Those of :attr:`reaching`, and one site alone, whose costs to the target are only upper bounds."""
+        labels = [one.label for one in self.shown if one.label in self.reaching and one.starts_below(self.target)]
+        return [*labels, self.one_site.label] if self.one_site and self.one_site.method in labels else labels
 
     @cached_property
     def time_curves(self) -> dict[str, TimeCurve]:

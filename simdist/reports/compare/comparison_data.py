@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
@@ -137,7 +137,11 @@ class ComparisonData:
         def measure_whole(run: Run) -> Column:
             return np.array([read_paid_seconds(steps[run], self.curve)[-1] for _, steps in self.timed_networks])
 
-        return {one.label: read_costs(one, self.log_times[one.label], measure_whole, self.curve) for one in self.shown}
+        targets = np.array(self.losses)[:, None]
+        return {
+            method.label: read_costs(method, self.log_times[method.label], measure_whole, targets, self.curve)
+            for method in self.shown
+        }
 
     @cached_property
     def uncertainty(self) -> Uncertainty:
@@ -146,5 +150,4 @@ class ComparisonData:
         Seeds differ in their steps to a loss, and so hardly by the network. The largest value stands for all networks,
         including those that were not simulated.
         """
-        by_network = measure_uncertainty(self.readings)
-        return replace(by_network, half_widths=by_network.half_widths.max(axis=-1))
+        return measure_uncertainty(self.readings).reduce(lambda by_network: by_network.max(axis=-1))

@@ -218,7 +218,8 @@ def _find_crossings(losses: Column, progress: Column, targets: Column) -> Column
 def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: CurveKind) -> Column:
     """Return the value of ``x`` at the point where the loss first reaches each of ``targets``; infinity if never.
 
-    ``x`` holds one value per step, such as cumulative seconds or bytes, and is interpolated linearly.
+    ``x`` holds one value per step, such as cumulative seconds or bytes, and is interpolated linearly. The result is
+    only an upper bound where :func:`measure_overshoot` is positive.
     """
     rows, losses, progress = _get_curve(steps, kind)
     if not len(rows) or not len(targets):
@@ -226,6 +227,18 @@ def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: Curve
     places = _find_crossings(losses, progress, targets)
     near = np.unique(np.fmin([np.floor(places), np.ceil(places)], len(rows) - 1)).astype(int)
     return np.where(np.isinf(places), np.inf, np.interp(places, near, x[rows[near]]))
+
+
+def measure_overshoot(steps: StepColumns, targets: Any, kind: CurveKind) -> Column:
+    """Return the logarithm of the factor by which a cost to each target may exceed the truth, in their shape.
+
+    It is zero unless the curve's first point is already below the target, which any step until then may have reached.
+
+    >>> measure_overshoot({"val_loss": np.array([np.nan, 3.0, 2.0])}, np.array([4.0, 3.0]), "validation").tolist()
+    [0.693..., 0.0]
+    """
+    rows, losses = loss_curve(steps, kind)
+    return np.asarray(math.log(rows[0] + 1) * (losses[0] < targets) if len(rows) else np.zeros_like(targets))
 
 
 def read_paid_seconds(steps: StepColumns, kind: CurveKind) -> Column:
@@ -315,6 +328,10 @@ class Target:
     def text(self) -> str:
         """The value formatted to four significant digits."""
         return f"{self.value:.4g}"
+
+    def is_passed_early(self, steps: StepColumns) -> bool:
+        """Return whether a curve starts beyond the target, so that its costs are only upper bounds."""
+        return bool(measure_overshoot(steps, self.loss, self.curve))
 
     def find_value(self, steps: StepColumns, x: Column) -> float:
         """Return :func:`value_at_targets` for this target alone."""

@@ -94,8 +94,7 @@ class Method:
 
     def starts_below(self, target: Target) -> bool:
         """Return whether a seed's first value already beats the target, so that its cost is only an upper bound."""
-        curves = [loss_curve(run.steps, target.curve)[1] for run in self.runs]
-        return any(len(losses) and losses[0] < target.loss for losses in curves)
+        return any(target.is_passed_early(run.steps) for run in self.runs)
 
     def mean(self, name: str) -> Interval[Any]:
         """Return the mean of a metric over seeds, with its confidence interval.

@@ -23,6 +23,7 @@ class TokenMultiplier:
             ``limit``. ``lower`` if a seed's last loss misses it, so that it is above ``limit``. Otherwise None.
         limit: the bound, for which a seed that misses the loss counts with all its tokens; None without a bound.
         is_baseline: whether this is the method to which the others refer.
+        overshoot: the logarithm of the factor by which an upper bound may exceed the truth.
     """
 
     value: float
@@ -31,6 +32,7 @@ class TokenMultiplier:
     bound: Literal["upper", "lower"] | None = None
     limit: float | None = None
     is_baseline: bool = False
+    overshoot: float = 0.0
 
     @property
     def band(self) -> tuple[float, float]:

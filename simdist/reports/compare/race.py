@@ -6,13 +6,14 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import combinations, groupby, pairwise
+from itertools import combinations, groupby, pairwise, product
 from typing import NamedTuple
 
 import numpy as np
 
 from simdist.reports.compare.fastest_ranges import Crossover, FastestRange
 from simdist.reports.compare.interpolation import TimeCurve, bound_seconds_below, interpolate_seconds
+from simdist.reports.compare.margins import Margin, measure_margin
 from simdist.reports.compare.verdict import Ranking, Uncertainty, Verdict, decide
 from simdist.runs.replay.bandwidth_curve import find_crossing
 from simdist.storage.schemas import Column
@@ -73,6 +74,12 @@ class Race:
         """Return the verdict at one bandwidth, or None if no choice reaches the target."""
         return self.rank([rate]).at(0) if self.curves else None
 
+    def measure_margin(self, winners: Collection[str], low: float, high: float, scales: bool = True) -> Margin | None:
+        """Return :func:`~simdist.reports.compare.margins.measure_margin`, or None if it would rest on a bound."""
+        if self.uncertainty and any(self.uncertainty.find_bound(*pair) for pair in product(winners, self.curves)):
+            return None
+        return measure_margin(self.curves, winners, low, high, scales)
+
     @cached_property
     def grid(self) -> Column:
         """The simulated bandwidths, and all those between them that have two significant digits."""
@@ -87,12 +94,16 @@ class Race:
 
     @cached_property
     def crossovers(self) -> list[Crossover]:
-        """The ascending bandwidths at which the shortest mean time changes hands, unless the two tie everywhere."""
+        """The ascending bandwidths at which the shortest mean time changes hands.
+
+        There is none between two choices that tie everywhere, or whose ratio is only a bound.
+        """
         if len(self.curves) < 2:
             return []
         # Rounding keeps equal times from changing places.
         best = self._ranking.values.round(9).argmin(axis=0)
-        found = (self._bound_crossover(at, best[at], best[at + 1]) for at in np.flatnonzero(np.diff(best)).tolist())
+        changes = [(at, best[at], best[at + 1]) for at in np.flatnonzero(np.diff(best)).tolist()]
+        found = (self._bound_crossover(at, *pair) for at, *pair in changes if not self._ranking.find_bound(*pair))
         return [one for one in found if one.low or one.high]
 
     def _bound_crossover(self, at: int, below: int, above: int) -> Crossover:

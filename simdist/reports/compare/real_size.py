@@ -17,7 +17,7 @@ from simdist.reports.compare.conditions import Difference
 from simdist.reports.compare.fastest_ranges import FastestRange, summarize_ranges
 from simdist.reports.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.reports.compare.link_surface import Patch
-from simdist.reports.compare.margins import Margin, export_range, measure_margin
+from simdist.reports.compare.margins import Margin, export_range
 from simdist.reports.compare.multiplier_band import BAND_WIDENING, TokenMultiplier, Trend
 from simdist.reports.compare.race import Race
 from simdist.reports.compare.uncertainty import Readings, measure_uncertainty
@@ -195,7 +195,7 @@ class RealSizeComparison:
     def outcomes(self) -> list[Outcome]:
         """:attr:`ranges`, divided where the fastest choice starts or stops winning across the bands."""
         return [
-            Outcome(part, measure_margin(self.race.curves, part.labels, part.low, part.high), decider)
+            Outcome(part, self.race.measure_margin(part.labels, part.low, part.high), decider)
             for whole in self.ranges
             for part, decider in self._divide(whole)
         ]
@@ -371,7 +371,8 @@ class RealSizeComparison:
         if choice.step_range:
             scale = answer.seconds / choice.step_seconds[self.bandwidth]
             ranges.append(f"{_format_span(*(scale * step for step in choice.step_range))} for the speed of a real step")
-        text = f"{self._name(answer.fastest)} takes {_format_span(answer.seconds)} days to {self.goal}"
+        verb = "takes at most" if self.get_multiplier(answer.fastest).bound else "takes"
+        text = f"{self._name(answer.fastest)} {verb} {_format_span(answer.seconds)} days to {self.goal}"
         return [text + (f" ({'; '.join(ranges)})." if ranges else "."), answer.describe_bandwidths()]
 
     @property
@@ -389,7 +390,7 @@ class RealSizeComparison:
         return self.conclusion
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the comparison as JSON data, in seconds and bit/s. What never reaches the loss has None."""
+        """Return the comparison as JSON data, in seconds and bit/s. A value that is only a bound is None."""
         return {
             "model": self.model,
             "parameters": self.parameters,
@@ -431,8 +432,10 @@ class RealSizeComparison:
     def _export_choice(self, label: str) -> dict[str, Any]:
         data = self.choices[label]._asdict()
         steps = data.pop("step_seconds")
-        times = self.scale_times(label, self.get_multiplier(label).value)
-        curve = [{"bandwidth": rate, "step_seconds": steps[rate], "seconds": _finite(times[rate])} for rate in steps]
+        multiplier = self.get_multiplier(label)
+        key = {None: "seconds", "lower": "at_least", "upper": "at_most"}[multiplier.bound]
+        times = self.scale_times(label, multiplier.shown)
+        curve = [{"bandwidth": rate, "step_seconds": steps[rate], "seconds": None, key: times[rate]} for rate in steps]
         return {**data, "curve": curve}
 
 
@@ -446,12 +449,12 @@ def _read_multiplier(multiplier: TokenMultiplier) -> Readings:
         return Readings({0: 0.0}, None)
     logs = {seed: math.log(value) for seed, value in multiplier.by_seed.items()}
     limits = dict.fromkeys(logs, math.log(multiplier.shown)) if multiplier.bound == "lower" else None
-    return Readings(logs, tuple(logs.items()), limits, is_mid_schedule=multiplier.source == "curves")
+    return Readings(logs, tuple(logs.items()), limits, multiplier.source == "curves", multiplier.overshoot)
 
 
 def _export_multiplier(multiplier: TokenMultiplier) -> dict[str, Any]:
     return asdict(multiplier) | {
-        "value": _finite(multiplier.value),
+        "value": None if multiplier.bound else multiplier.value,
         "by_seed": {str(seed): _finite(value) for seed, value in multiplier.by_seed.items()},
         "band": [*map(_finite, multiplier.band)],
     }

@@ -16,14 +16,21 @@ from simdist.reports.compare.loss_metrics import bytes_to_loss, time_to_loss
 def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
     """Return each method's simulated seconds and bytes to reach the target loss, as JSON data.
 
-    Values are geometric means over seeds, and are given only if every seed reaches the target.
+    Values are geometric means over seeds, and are given only if every seed reaches the target. Upper bounds are
+    strings that start with ``≤``.
     """
     target = comparison.target
-    seconds: dict[str, dict[float, float]] = {}
+
+    def average(label: str, values: Sequence[float | None]) -> float | str | None:
+        mean = _average(values)
+        return f"≤{mean:.6g}" if label in comparison.upper_bounds else mean
+
+    seconds: dict[str, dict[float, float | str]] = {}
     for method in comparison.shown:
         timings = [comparison.timings.steps.get(run, {}) for run in method.runs]
         for rate in sorted(set(timings[0]).intersection(*timings)):
-            if mean := _average([time_to_loss(steps[rate], target.loss, target.curve) for steps in timings]):
+            by_seed = [time_to_loss(steps[rate], target.loss, target.curve) for steps in timings]
+            if mean := average(method.label, by_seed):
                 seconds.setdefault(method.label, {})[rate] = mean
     return {
         "target_loss": target.plain_loss,
@@ -32,7 +39,9 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
         "target_rule": target.rule,
         "seconds_to_target": {label: {f"{rate:.0f}": s for rate, s in one.items()} for label, one in seconds.items()},
         "bytes_to_target_per_worker": {
-            method.label: _average([bytes_to_loss(run.steps, target.loss, target.curve) for run in method.runs])
+            method.label: average(
+                method.label, [bytes_to_loss(run.steps, target.loss, target.curve) for run in method.runs]
+            )
             for method in comparison.shown
         },
         "fastest": [

@@ -13,7 +13,14 @@ import numpy as np
 from simdist.errors import InputError
 from simdist.reports.compare.budgets import find_unit_budget
 from simdist.reports.compare.comparison import Comparison
-from simdist.reports.compare.loss_metrics import STUDY_TARGET_RULE, Target, choose_target, final_loss, loss_curve
+from simdist.reports.compare.loss_metrics import (
+    STUDY_TARGET_RULE,
+    Target,
+    choose_target,
+    final_loss,
+    loss_curve,
+    measure_overshoot,
+)
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.reports.compare.run_conditions import count_batches
@@ -120,5 +127,6 @@ def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit:
     limit = geometric_mean(limits)
     if math.inf in by_seed.values():
         return TokenMultiplier(math.inf, by_seed, _get_source(method), "lower", limit)
-    multiplier = TokenMultiplier(limit, by_seed, _get_source(method))
-    return replace(multiplier, bound="upper", limit=limit) if method.starts_below(target) else multiplier
+    overshoot = float(np.mean([measure_overshoot(run.steps, target.loss, target.curve) for run in method.runs]))
+    multiplier = TokenMultiplier(limit, by_seed, _get_source(method), overshoot=overshoot)
+    return replace(multiplier, bound="upper", limit=limit) if overshoot else multiplier

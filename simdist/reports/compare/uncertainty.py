@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from simdist.reports.compare.confidence_intervals import CONFIDENCE, mean_over_seeds
-from simdist.reports.compare.loss_metrics import CurveKind, Target, loss_curve
+from simdist.reports.compare.loss_metrics import CurveKind, Target, loss_curve, measure_overshoot
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.verdict import Ranking, Uncertainty, decide
 from simdist.storage.run_reader import Run
@@ -38,12 +38,14 @@ class Readings:
         training: equal for methods that have the same losses, between which seeds and readings make no difference.
         limits: by seed, the value of the whole run, which a seed that misses the target exceeds.
         is_mid_schedule: whether a value below its limit is read before the learning rate has decayed.
+        overshoot: by how much the mean may exceed the truth, because a seed's curve starts below the target.
     """
 
     by_seed: Mapping[int, Any]
     training: Hashable
     limits: Mapping[int, Any] | None = None
     is_mid_schedule: bool = False
+    overshoot: Any = 0.0
 
     @cached_property
     def mean(self) -> Column:
@@ -70,18 +72,22 @@ class Readings:
         return np.asarray(np.fmin(remaining, MID_SCHEDULE_ERROR))
 
 
-def read_costs(method: Method, logs: Mapping[int, Any], total: Callable[[Run], Any], kind: CurveKind) -> Readings:
+def read_costs(
+    method: Method, logs: Mapping[int, Any], total: Callable[[Run], Any], targets: Any, kind: CurveKind
+) -> Readings:
     """Return a method's seconds or bytes to a target as readings.
 
     Args:
         logs: the logarithms of those costs by seed.
         total: returns the cost of a whole run, in a shape that broadcasts to that of the logarithms.
+        targets: the losses, likewise.
     """
     with np.errstate(divide="ignore"):
         # No number of steps would have helped a run that diverged.
         limits = {run.seed: np.log(total(run)) + (math.inf if run.diverged else 0.0) for run in method.runs}
     curves = ((run.seed, *(one.tobytes() for one in loss_curve(run.steps, kind))) for run in method.runs)
-    return Readings(logs, hash(tuple(curves)), limits, is_read_mid_schedule(method.runs[0]))
+    overshoot = np.mean([measure_overshoot(run.steps, targets, kind) for run in method.runs], axis=0)
+    return Readings(logs, hash(tuple(curves)), limits, is_read_mid_schedule(method.runs[0]), overshoot)
 
 
 def is_read_mid_schedule(run: Run) -> bool:
@@ -101,10 +107,14 @@ def measure_uncertainty(readings: Mapping[str, Readings], usual: float = USUAL_S
     values = [*readings.values()]
     shape = np.shape(values[0].mean) if values else ()
     half_widths = np.zeros((len(values), len(values), *shape))
+    overshoots = np.zeros_like(half_widths)
     for (row, one), (column, other) in combinations(enumerate(values), 2):
         half_widths[row, column] = half_widths[column, row] = _measure_pair(one, other, usual)
+        if one.training != other.training:  # equal losses need equally many steps, however many those are
+            overshoots[row, column] = other.overshoot
+            overshoots[column, row] = one.overshoot
     coverage = CONFIDENCE if all(len(one.by_seed) > 1 for one in values) else None
-    return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths, coverage)
+    return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths, coverage, overshoots)
 
 
 def _measure_pair(one: Readings, other: Readings, usual: float) -> Column:
@@ -142,4 +152,4 @@ def read_target_costs(method: Method, target: Target, column: Callable[[Run], Co
     """Return :func:`read_costs` for each run's cumulative ``column`` of seconds or bytes at one target."""
     with np.errstate(divide="ignore"):
         logs = {run.seed: float(np.log(target.find_value(run.steps, column(run)))) for run in method.runs}
-    return read_costs(method, logs, lambda run: column(run)[-1], target.curve)
+    return read_costs(method, logs, lambda run: column(run)[-1], target.loss, target.curve)

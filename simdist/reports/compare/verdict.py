@@ -1,17 +1,18 @@
 """The one rule by which every output names a winner or a tie.
 
 A choice is beaten if another one is better by more than the uncertainty of their difference. The choices that none
-beats are the leaders: a single leader is the winner, and several tie. ``templates/verdict.js`` applies the same rule to
-the link that a page's reader types.
+beats are the leaders: a single leader is the winner, and several tie. An upper bound beats what is above it, but is
+beaten only by what is below its whole range. ``templates/verdict.js`` applies the same rule to the link that a page's
+reader types.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -21,6 +22,8 @@ from simdist.storage.schemas import Column
 RESOLUTION = 0.005
 #: Stands for the index of the winner where there is none.
 TIE = -1
+#: How the truth relates to a number: it is that number, at most or at least that, or on an unknown side of it.
+type Bound = Literal["", "≤", "≥", "?"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,11 +34,14 @@ class Uncertainty:
         indices: each choice's row and column. Choices that share their losses share an index.
         half_widths: [rows, columns, ...], with zeros on the diagonal.
         coverage: the share of such intervals that contain the truth; None if their width is assumed.
+        overshoots: by how much more than its half-width a column's value may exceed the truth, relative to a row's,
+            because it is an upper bound. It has the shape of ``half_widths``, or is None if no value is one.
     """
 
     indices: Mapping[str, int]
     half_widths: Column
     coverage: float | None = None
+    overshoots: Column | None = None
 
     @property
     def name(self) -> str:
@@ -43,9 +49,25 @@ class Uncertainty:
         return "assumed range" if self.coverage is None else f"{self.coverage:.0%} interval"
 
     def select(self, labels: Iterable[str]) -> Column:
-        """Return the half-widths between some choices: [labels, labels, ...]."""
+        """Return by how much a column's lag behind a row may be overstated: [labels, labels, ...]."""
         rows = np.array([self.indices[label] for label in labels], dtype=int)
-        return np.asarray(self.half_widths[np.ix_(rows, rows)])
+        whole = self.half_widths if self.overshoots is None else self.half_widths + self.overshoots
+        return np.asarray(whole[np.ix_(rows, rows)])
+
+    def reduce(self, function: Callable[[Column], Column]) -> Uncertainty:
+        """Return the uncertainty with ``function`` applied to its arrays, which selects from their trailing dims."""
+        overshoots = None if self.overshoots is None else function(self.overshoots)
+        return replace(self, half_widths=function(self.half_widths), overshoots=overshoots)
+
+    def find_bound(self, one: str, other: str) -> Bound:
+        """Return how the true difference of ``one`` minus ``other`` relates to that of their values."""
+        if self.overshoots is None:
+            return ""
+        row = self.indices[one]
+        column = self.indices[other]
+        if self.overshoots[column, row]:
+            return "?" if self.overshoots[row, column] else "≤"
+        return "≥" if self.overshoots[row, column] else ""
 
     def between(self, one: str, other: str) -> float:
         """Return the half-width between two choices."""
@@ -69,6 +91,7 @@ class Verdict:
         lead: the runner-up's value minus the best; zero without a runner-up.
         half_width: the uncertainty of ``lead``.
         regret: the most by which any leader may be worse than the best choice.
+        lead_bound: whether ``lead`` is only a bound.
     """
 
     leaders: tuple[str, ...]
@@ -78,6 +101,7 @@ class Verdict:
     lead: float
     half_width: float
     regret: float
+    lead_bound: Bound = ""
 
     @property
     def is_tie(self) -> bool:
@@ -95,7 +119,7 @@ class Ranking:
 
     Attributes:
         values, least: the arguments of :func:`decide`: [choices, ...].
-        half_widths: the uncertainties, and ``margins`` the differences that decide: [choices, choices].
+        half_widths: :meth:`Uncertainty.select`, and ``margins`` the differences that decide: [choices, choices].
     """
 
     names: tuple[str, ...]
@@ -103,6 +127,7 @@ class Ranking:
     least: Column
     half_widths: Column
     margins: Column
+    uncertainty: Uncertainty | None = None
 
     @cached_property
     def beats(self) -> Any:
@@ -150,7 +175,12 @@ class Ranking:
             lead=0.0 if values[second] == values[best] else float(values[second] - values[best]),
             half_width=float(self.half_widths[best, second]),
             regret=max(float(self.measure_regret(index)[place]) for index in leaders),
+            lead_bound=self.find_bound(second, best),
         )
+
+    def find_bound(self, one: int, other: int) -> Bound:
+        """Return :meth:`Uncertainty.find_bound` for two indices."""
+        return self.uncertainty.find_bound(self.names[one], self.names[other]) if self.uncertainty else ""
 
     def _measure_gaps(self, index: int) -> Column:
         """Return by how much each choice is worse than one of them, beyond their margin: [choices, ...]."""
@@ -187,7 +217,7 @@ def decide(
     half_widths = uncertainty.select(names) if uncertainty else np.zeros((len(names), len(names)))
     stacked = np.array([*values.values()], dtype=np.float64)
     bounds = np.array([least.get(name, values[name]) for name in names], dtype=np.float64)
-    return Ranking(names, stacked, bounds, half_widths, np.maximum(half_widths, resolution))
+    return Ranking(names, stacked, bounds, half_widths, np.maximum(half_widths, resolution), uncertainty)
 
 
 def format_tie_cost(regret: float) -> str:

@@ -243,20 +243,24 @@ def list_compute_caveats(runs: Sequence[Run]) -> list[str]:
 def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:
     """Return those of :func:`list_caveats` that depend on the target's value."""
     caveats = describe_missed_budgets([run for method in shown for run in method.runs], target)
-    if early := [method.label for method in shown if method.starts_below(target)]:
-        first = "first evaluation"
-        remedy = "log losses more often" if _has_external_losses(shown) else "evaluation.every"
-        if any(method.runs[0].budgets for method in shown):
-            first, remedy = "smallest budget", "add a smaller budget"
-        side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
-        caveats.append(
-            f"{side} the target {target.text} at the {first}: {list_labels(early)}. Their times are "
-            f"upper bounds; {verb} the target or {remedy}."
-        )
+    caveats += describe_upper_bounds(shown, target)
     if len(shown) > 1 and any(_is_reached_mid_schedule(method, target) for method in shown):
         remedy = "" if _has_external_losses(shown) else "; budgets avoid that"
         caveats.append(f"Read mid-schedule, a lead of up to {math.expm1(MID_SCHEDULE_ERROR):.0%} can be a tie{remedy}.")
     return caveats
+
+
+def describe_upper_bounds(shown: Sequence[Method], target: Target) -> list[str]:
+    """Return a caveat on the methods that start beyond the target, if there are any."""
+    if not (early := [method.label for method in shown if method.starts_below(target)]):
+        return []
+    first = "first evaluation"
+    remedy = "log losses more often" if _has_external_losses(shown) else "evaluation.every"
+    if any(method.runs[0].budgets for method in shown):
+        first, remedy = "smallest budget", "add a smaller budget"
+    side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
+    where = f"{side} the target {target.text} at the {first}: {list_labels(early)}"
+    return [f"{where}. Their times are upper bounds; {verb} the target or {remedy}."]
 
 
 def _scores_unsent_average(run: Run) -> bool:

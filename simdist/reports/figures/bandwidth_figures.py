@@ -59,6 +59,8 @@ def draw_speedup(comparison: Comparison) -> ReportFigure:
         return ReportFigure(name, title, "", None, reason)
     if not comparison.ranges_across_sites or baseline not in comparison.reaching:
         return ReportFigure(name, title, "", None, f"{baseline} and another method must reach the target")
+    if baseline in comparison.upper_bounds:
+        return ReportFigure(name, title, "", None, f"the time of {baseline} is only an upper bound")
     caption = f"Higher is faster.{_describe_marks(comparison)}"
     return ReportFigure(name, title, caption, plot_speedup_vs_bandwidth(comparison, baseline), names_winner=True)
 

@@ -65,8 +65,9 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
         multiplier = comparison.get_multiplier(label)
         look = styles[label].keywords(markevery=np.isin(dense, rates)) if label in styles else {**ONE_SITE_LINE}
         low, high = multiplier.band
-        if math.isinf(high):
+        if multiplier.bound:
             look["alpha"] = NEAR_MISS_OPACITY
+        if math.isinf(high):
             high = multiplier.shown
         axes.fill_between(dense, low * days, high * days, color=look["color"], alpha=_BAND_OPACITY, linewidth=0)
         lines.append(multiplier.shown * days)

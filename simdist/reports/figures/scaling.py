@@ -60,7 +60,8 @@ def draw_time_vs_workers(comparison: Comparison) -> ReportFigure:
     if not timed:
         return ReportFigure(name, title, "", None, "no method reaches the target in a simulated time")
     caption = (
-        "Lower is faster, and each panel has its own time axis. A method has no marker where it misses the target."
+        "Lower is faster, and each panel has its own time axis. A method has no marker where it misses the target, "
+        "and an arrow where its time is an upper bound."
     )
     if comparison.seeds > 1:
         caption += " Lines are geometric means over seeds, with 95% confidence intervals."
@@ -143,6 +144,10 @@ def _plot_times(all_series: Sequence[ScalingSeries], styles: Mapping[str, LineSt
         for axes, (name, rate), own in zip(row, shown, times, strict=True):
             for label, (means, _, _) in own.items():
                 axes.plot([*series.lines[label]], means / scale, label=label, **styles[label].keywords())
+                for workers, mean in zip(series.lines[label], means / scale, strict=True):
+                    if label in series.sizes[workers].upper_bounds:
+                        arrow = {"arrowstyle": "<-", "color": styles[label].color}
+                        axes.annotate("", (workers, mean), (0, -18), textcoords="offset points", arrowprops=arrow)
             axes.set_yscale("log")
             axes.set_ylim(axes.get_ylim())  # the wide intervals of two seeds would flatten the lines
             for label, (_, lows, highs) in own.items():
@@ -166,6 +171,7 @@ def _measure_seconds(series: ScalingSeries, label: str, rate: float | None) -> C
     """Return a method's mean seconds and their lower and upper bounds, NaN where there are none: [3, sizes]."""
     intervals = [mean_interval(series.measure_log_seconds(label, workers, rate)) for workers in series.lines[label]]
     logs = np.array([(one.mean, one.low, one.high) for one in intervals]).T
+    logs[1:, [label in series.sizes[workers].upper_bounds for workers in series.lines[label]]] = np.nan
     return np.where(np.isfinite(logs), np.exp(logs), np.nan)
 
 

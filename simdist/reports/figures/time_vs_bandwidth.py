@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -22,6 +22,7 @@ from simdist.reports.compare.timings import log_seconds_to_targets
 from simdist.reports.figures.fastest_ranges import mark_break_evens, shade_ranges
 from simdist.reports.figures.style import (
     ONE_SITE_LINE,
+    add_legend_above,
     add_line_legend,
     assign_styles,
     choose_run_time_unit,
@@ -68,7 +69,8 @@ def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
         found = find_break_evens(comparison.race, choose_reference_method(comparison))
         others = [] if {(one.below, one.above) for one in found} <= limits else found
         mark_break_evens(axes, others, comparison.race.curves, scale, styles, comparison.uncertainty.name)
-    add_line_legend(figure, {label: styles[label] for label in times}, references)
+    entries = [*((Line2D([], [], **styles[label].keywords()), label) for label in times), *references]
+    add_bound_legend(figure, entries, comparison.upper_bounds, "at most")
     return figure
 
 
@@ -103,8 +105,17 @@ def plot_speedup_vs_bandwidth(comparison: Comparison, baseline: str) -> Figure:
     axes.set_ylabel(f"{title}\nto {comparison.target.goal}{' (log scale)' if is_wide else ''}")
     styles = assign_styles(comparison)
     shade_ranges(axes, comparison.ranges, styles)
-    add_line_legend(figure, {label: styles[label] for label in gains}, references)
+    entries = [*((Line2D([], [], **styles[label].keywords()), label) for label in gains), *references]
+    add_bound_legend(figure, entries, comparison.upper_bounds, "at least")
     return figure
+
+
+def add_bound_legend(figure: Figure, entries: Sequence[tuple[Any, str]], bounds: Collection[str], words: str) -> None:
+    """Add a legend of (handle, label) entries, in which the labels in ``bounds`` are pale and followed by ``words``."""
+    for handle, label in entries:
+        if label in bounds:
+            handle.set_alpha(NEAR_MISS_OPACITY)
+    add_legend_above(figure, [(handle, f"{label}: {words}" if label in bounds else label) for handle, label in entries])
 
 
 def _draw_methods(
@@ -125,9 +136,11 @@ def _draw_methods(
         own_rates, own_logs = simulated[label]
         curve = {**dict(zip(own_rates, np.exp(own_logs.mean), strict=True)), **comparison.time_curves.get(label, {})}
         dense = np.geomspace(rates[0], rates[-1], LINE_POINTS)
-        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **styles[label].keywords(linestyle="none"))
-        axes.plot(dense, evaluate(curve, dense), **styles[label].keywords(marker=""))
-        if (logs.half_width > 0).any():  # use offset error bars, because bands would overlap
+        is_bound = label in comparison.upper_bounds
+        look = styles[label].keywords(alpha=NEAR_MISS_OPACITY if is_bound else None)
+        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **look | {"linestyle": "none"})
+        axes.plot(dense, evaluate(curve, dense), **look | {"marker": ""})
+        if (logs.half_width > 0).any() and not is_bound:  # use offset error bars, because bands would overlap
             offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(points) - 1) / 2))
             bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
             axes.vlines(rates * offset, np.exp(logs.low), np.exp(logs.high), **bar)

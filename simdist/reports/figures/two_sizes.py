@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,6 @@ from simdist.reports.figures.style import (
     GRAY,
     ONE_SITE_LINE,
     LineStyle,
-    add_line_legend,
     assign_styles,
     choose_run_time_unit,
     new_grid,
@@ -32,7 +31,7 @@ from simdist.reports.figures.style import (
     with_style,
     wrap_label,
 )
-from simdist.reports.figures.time_vs_bandwidth import LINE_POINTS
+from simdist.reports.figures.time_vs_bandwidth import LINE_POINTS, NEAR_MISS_OPACITY, add_bound_legend
 from simdist.reports.page.experiment_summary import summarize_assumptions
 from simdist.settings.units import format_count
 
@@ -61,21 +60,23 @@ def _plot_sizes(comparison: Comparison, planned: RealSizeComparison) -> Figure:
     styles = assign_styles(comparison)
     reference = choose_reference_method(comparison)
     curves = {**comparison.time_curves, **comparison.one_site_curve}
-    unit, rows = _draw_panel(upper, curves, comparison.race, styles, reference)
+    unit, rows = _draw_panel(upper, curves, comparison.race, styles, reference, comparison.upper_bounds)
     size = f" with {format_count(planned.measured_parameters)} parameters" if planned.measured_parameters else ""
     devices = dict.fromkeys(run.conditions["compute"]["device"] for run in comparison.shown_runs)
     _name_panel(upper, f"Trained{size}, timed as {' or '.join(devices)}", summarize_assumptions(comparison), rows)
     upper.set_ylabel(f"Simulated {unit} to\n{comparison.target.goal}")
     kept = [label for label in planned.time_curves if label in styles or planned.choices[label].is_one_site]
     curves = {label: planned.time_curves[label] for label in kept}
-    unit, rows = _draw_panel(lower, curves, planned.race, styles, reference)
+    bounds = [label for label in kept if planned.get_multiplier(label).bound]
+    unit, rows = _draw_panel(lower, curves, planned.race, styles, reference, bounds)
     _name_panel(lower, f"Planned for {planned.model}", f"{planned.caption}, {planned.batch_text}", rows)
     lower.set_ylabel(wrap_label(f"Planned {unit} to {planned.goal}", 30))
     lower.set_xlabel("Bandwidth between sites (all axes are logarithmic)")
     drawn = {label: style for label, style in styles.items() if label in comparison.time_curves}
-    entries: list[tuple[Any, str]] = [(Line2D([], [], **ONE_SITE_LINE), "one site alone")]
+    entries: list[tuple[Any, str]] = [(Line2D([], [], **style.keywords()), label) for label, style in drawn.items()]
+    entries.append((Line2D([], [], **ONE_SITE_LINE), "one site alone"))
     entries += [(Line2D([], [], linestyle="none"), f"{label}: not reached") for label in styles if label not in drawn]
-    add_line_legend(figure, drawn, entries)
+    add_bound_legend(figure, entries, {*bounds, *comparison.upper_bounds}, "at most")
     return figure
 
 
@@ -94,8 +95,9 @@ def _draw_panel(
     race: Race,
     styles: Mapping[str, LineStyle],
     reference: str | None,
+    bounds: Collection[str],
 ) -> tuple[str, int]:
-    """Draw the curves, of which the one without a style is one site alone.
+    """Draw the curves, of which the one without a style is one site alone, and the upper ``bounds`` are pale.
 
     Returns:
         The unit of their times, and the rows that the limits of the ranges take.
@@ -106,7 +108,8 @@ def _draw_panel(
     scale, unit = choose_run_time_unit(shortest)
     for label, curve in curves.items():
         look = styles[label].keywords(markevery=np.isin(dense, rates)) if label in styles else ONE_SITE_LINE
-        axes.plot(dense, interpolate_seconds(curve, dense) / scale, label=label, **look)
+        pale = {"alpha": NEAR_MISS_OPACITY} if label in bounds else {}
+        axes.plot(dense, interpolate_seconds(curve, dense) / scale, label=label, **look | pale)
     low = shortest / scale / 1.15
     slowest = max(min(curve.values()) for curve in curves.values()) / scale
     high = min(1.15 * axes.dataLim.y1, max(_MAX_SLOWDOWN * low, 2 * slowest))

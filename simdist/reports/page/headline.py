@@ -24,6 +24,7 @@ from simdist.reports.compare.planned_studies import StudyPlan, list_planned_stud
 from simdist.reports.compare.second_size import find_second_size
 from simdist.reports.compare.traffic import BYTES_NOTE
 from simdist.reports.compare.verdict import decide, describe_tie_cost, format_tie_cost
+from simdist.reports.compare.warnings import describe_upper_bounds
 from simdist.reports.compare.winners import (
     count_choices,
     describe_changed_winners,
@@ -47,7 +48,13 @@ from simdist.reports.summary_tables.base import (
     seconds_text,
     size_text,
 )
-from simdist.reports.summary_tables.comparison import STEP_NOTE, Row, describe_one_site, to_target_cell
+from simdist.reports.summary_tables.comparison import (
+    STEP_NOTE,
+    Row,
+    describe_one_site,
+    mark_upper_bound,
+    to_target_cell,
+)
 from simdist.reports.summary_tables.ladder import describe_order
 from simdist.reports.summary_tables.privacy import add_epsilon_column
 from simdist.storage.labels import join_labels, join_words, quote_label
@@ -79,6 +86,7 @@ def list_preconditions(comparison: Comparison) -> list[str]:
     """Return the sentences that must precede any winner, because they may void it."""
     sentences = [note for note in comparison.condition_notes if note != comparison.alignment]
     sentences += list_planned_study_notes(comparison.methods, comparison.reaching) if comparison.target.exists else []
+    sentences += describe_upper_bounds(comparison.shown, comparison.target)
     if comparison.data.mixes_revisions:
         sentences.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
@@ -279,9 +287,10 @@ def _build_time_cells(comparison: Comparison, at: int, place: str) -> list[Cell]
         if 0 < reached < len(logs[method.label]):
             cells[row] = Cell(f"{reached}/{len(logs[method.label])} seeds")
         elif not reached:
-            missed = to_target_cell(method, logs[method.label][:1], TIME_SCALES)
+            missed = to_target_cell(method, comparison.target, logs[method.label][:1], TIME_SCALES)
             cells[row] = Cell(f">{cells[row].text}", exported=missed.text) if method.label in bounds else missed
-    return cells
+    labels = [*seconds, *comparison.one_site_curve]
+    return [mark_upper_bound(comparison, label, cell) for label, cell in zip(labels, cells, strict=True)]
 
 
 def build_headline_table(comparison: Comparison) -> Table:
@@ -315,6 +324,8 @@ def build_headline_table(comparison: Comparison) -> Table:
     groups = [*runs.values(), *([runs[alone.method]] if alone else [])]
     if any(isinstance(cell, Cell) and cell.text.startswith(">") for row in rows for cell in row):
         note += " A time after > is that of a whole run that ends just short of the target."
+    if is_timed and comparison.upper_bounds:
+        note += " A time after ≤ is that of a first measurement that is already beyond the target."
     table = Table("headline", title, header, rows, note, target=target.goal if target.exists else "", target_column=1)
     return add_epsilon_column(table, groups).mark_origin(comparison.origin)
 
@@ -365,8 +376,9 @@ def _describe_times(comparison: Comparison) -> str:
     if not reaching:
         return f"No method reaches {goal}{every_seed}"
     if len(reaching) == 1:
+        sign = "≤" * (reaching[0] in comparison.upper_bounds)
         times = [
-            _format_log_time(means[reaching[0]][at]) + _describe_network(networks[at])
+            sign + _format_log_time(means[reaching[0]][at]) + _describe_network(networks[at])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
@@ -385,7 +397,8 @@ def _describe_times(comparison: Comparison) -> str:
     }:
         other = _choose_reference(comparison, others)
         gain = Interval(others[other] - means[leaders[0]][0], comparison.uncertainty.between(leaders[0], other), 1)
-        remarks.append(f"{geomean_cell(gain, RATIO_SCALES).text} as fast as {quote_label(other)}")
+        if (bound := comparison.uncertainty.find_bound(other, leaders[0])) != "?":
+            remarks.append(f"{geomean_cell(gain, RATIO_SCALES).mark_bound(bound).text} as fast as {quote_label(other)}")
     return f"{text}: {'; '.join(remarks)}" if remarks else text
 
 

@@ -24,6 +24,7 @@ from simdist.reports.compare.budgets import get_budget_file
 from simdist.reports.compare.comparison import Alternative, Comparison, compare
 from simdist.reports.compare.margins import export_range
 from simdist.reports.compare.missed_targets import list_misses
+from simdist.reports.compare.one_site import OneSiteReference
 from simdist.reports.compare.real_size import BAND_NOTE
 from simdist.reports.compare.second_size import find_second_size
 from simdist.reports.compare.target_stops import choose_target_stops
@@ -223,9 +224,10 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
             label: {name: limit.to_dict() for name, limit in by_network.items()}
             for label, by_network in comparison.bottlenecks.items()
         },
-        **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
+        **({"one_site": _export_one_site(comparison, comparison.one_site)} if comparison.one_site else {}),
         **({"at_size": comparison.at_size.to_dict()} if comparison.at_size else {}),
         "missed": list_misses(comparison),
+        "upper_bounds": comparison.upper_bounds,
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
         | ({"metric": target.metric.column, "value": target.value} if target.metric else {})
@@ -235,6 +237,11 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
             for name, rows in records.items()
         },
     }
+
+
+def _export_one_site(comparison: Comparison, alone: OneSiteReference) -> dict[str, Any]:
+    bound = {"seconds": None, "at_most": alone.seconds} if alone.label in comparison.upper_bounds else {}
+    return alone._asdict() | bound | ({"pays_from": None} if comparison.upper_bounds else {})
 
 
 def _export_ranges(comparison: Comparison) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from simdist.reports.compare.fastest_ranges import summarize_ranges
 from simdist.reports.compare.margins import format_factor
 from simdist.reports.compare.run_conditions import count_batches
 from simdist.reports.compare.scaling import ScalingSeries, list_scaling_series
-from simdist.reports.compare.uncertainty import decide_readings
+from simdist.reports.compare.uncertainty import decide_readings, measure_uncertainty
 from simdist.reports.compare.verdict import describe_tie_cost
 from simdist.reports.compare.warnings import list_target_caveats
 from simdist.reports.compare.winners import winners_hold
@@ -143,12 +143,13 @@ def _describe_winners(series: ScalingSeries, workers: int) -> str:
 
 def _describe_times(series: ScalingSeries, workers: int) -> str:
     [label] = series.lines
+    sign = "≤" * (label in series.sizes[workers].upper_bounds)
     parts = []
     for name, rate in series.networks.items():
         seconds = math.exp(fmean(series.measure_log_seconds(label, workers, rate)))
         if math.isinf(seconds):
             return "not reached"
-        parts.append(seconds_text(seconds) + (f" at {name}" if rate else ""))
+        parts.append(sign + seconds_text(seconds) + (f" at {name}" if rate else ""))
     return ", ".join(parts)
 
 
@@ -173,14 +174,17 @@ def _describe_best_sizes(series: ScalingSeries) -> Iterator[str]:
         start = f"At {name}, the" if rate else "The"
         where = " on a whole mesh" if series.one_site else ""
         sizes = join_words([size for size in logs if size in verdict.leaders], "or")
-        text = (
-            f"{start} best time{where} is {seconds_text(math.exp(logs[best]))} on {sizes} worker{'s' * (sizes != '1')}"
-        )
+        seconds = "≤" * bool(readings[best].overshoot) + seconds_text(math.exp(logs[best]))
+        text = f"{start} best time{where} is {seconds} on {sizes} worker{'s' * (sizes != '1')}"
         if verdict.is_tie:
             text += f" (a tie; {describe_tie_cost(verdict.regret, len(verdict.leaders))})"
         smallest, *_, largest = logs
-        others = [size for size in (smallest, largest) if size not in verdict.leaders]
-        ratios = [f"{format_factor(math.exp(logs[size] - logs[best]))} as long on {size}" for size in others]
+        uncertainty = measure_uncertainty(readings)
+        ratios = [
+            f"{bound}{format_factor(math.exp(logs[size] - logs[best]))} as long on {size}"
+            for size in (smallest, largest)
+            if size not in verdict.leaders and (bound := uncertainty.find_bound(size, best)) != "?"
+        ]
         yield f"{text}, and {join_words(ratios)}." if ratios else f"{text}."
 
 

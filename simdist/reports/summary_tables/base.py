@@ -11,6 +11,7 @@ from simdist.files.formats.csv_writer import format_csv
 from simdist.files.formats.latex import escape_latex, format_latex_row, format_latex_table
 from simdist.files.formats.markdown import format_markdown_table
 from simdist.reports.compare.confidence_intervals import Interval
+from simdist.reports.compare.verdict import Bound
 
 #: headings for columns whose names in JSON and CSV are fixed
 _HEADINGS = {
@@ -40,6 +41,7 @@ class Cell:
         exported: replaces ``text`` in JSON and CSV, where programs match on a stable string.
         units: if given, a table writes the text with the one that suits the whole column, and with its decimals.
         suffix: words after such a value.
+        bound: the sign before a value that is only a bound. It is exported as text, so that no program averages it.
     """
 
     text: str
@@ -50,6 +52,15 @@ class Cell:
     exported: str = ""
     units: tuple[tuple[float, str], ...] = ()
     suffix: str = ""
+    bound: Bound = ""
+
+    def mark_bound(self, bound: Bound) -> Cell:
+        """Return the cell of a number as a ``bound``, which has no interval."""
+        if not bound or self.value is None:
+            return self
+        if bound == "?":
+            return Cell("not measured")
+        return replace(self, text=bound + self.text.partition(" (")[0], low=None, high=None, bound=bound)
 
 
 # fmt: off
@@ -152,7 +163,7 @@ def _align_column(cells: Sequence[Cell | str]) -> list[Cell | str]:
     for cell, value in quantities.items():
         mean, low, high = (f"{(x or value) / scale:,.{decimals}f}" for x in (value, cell.low, cell.high))
         interval = "" if low == high else f" ({low} to {high})"
-        aligned[cell] = replace(cell, text=f"{mean} {unit}{interval}{cell.suffix}")
+        aligned[cell] = replace(cell, text=f"{cell.bound}{mean} {unit}{interval}{cell.suffix}")
     return [aligned.get(cell, cell) for cell in cells]
 
 
@@ -163,6 +174,8 @@ def _record(cells: Iterable[tuple[str, Cell | str]], intervals: set[str]) -> dic
             record[title] = cell
             continue
         record[title] = (cell.exported or cell.text) if cell.value is None else cell.value
+        if cell.bound:
+            record[title] = f"{cell.bound}{cell.value:.6g}"
         if title in intervals:
             record |= {f"{title} (low)": cell.low, f"{title} (high)": cell.high}
         if cell.decided is not None:

@@ -57,13 +57,13 @@ def _speedup_cells(comparison: Comparison, method: Method, baseline: Method) -> 
         if {*labels} <= {*comparison.reaching}:
             gain = float(means[baseline.label][at] - means[method.label][at])
             cell = geomean_cell(Interval(gain, comparison.uncertainty.between(*labels), len(method.runs)), RATIO_SCALES)
+            cell = cell.mark_bound(comparison.uncertainty.find_bound(baseline.label, method.label))
         else:
             texts = []
             for one, prefix in ((method, ""), (baseline, f"{baseline.label}: ")):
                 logs = [own[at] for own in comparison.network_log_times[one.label].values()]
-                texts += (
-                    [] if one.label in comparison.reaching else [prefix + to_target_cell(one, logs, TIME_SCALES).text]
-                )
+                if one.label not in comparison.reaching:
+                    texts.append(prefix + to_target_cell(one, comparison.target, logs, TIME_SCALES).text)
             cell = Cell("; ".join(texts))
         cells[name] = _mark_decided(
             cell, bool(ranking.beats[..., at].any()) and not method.lacks_loss(comparison.target.kind)

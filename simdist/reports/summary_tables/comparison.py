@@ -42,7 +42,8 @@ def describe_one_site(comparison: Comparison) -> str:
     """Return a sentence, without its period, on the time to the target without the slow links; empty if unknown."""
     if (alone := comparison.one_site) is None:
         return ""
-    seconds = geomean_cell(mean_interval([math.log(alone.seconds)]), TIME_SCALES).text
+    cell = geomean_cell(mean_interval([math.log(alone.seconds)]), TIME_SCALES)
+    seconds = mark_upper_bound(comparison, alone.label, cell).text
     rates = comparison.timings.common
     name = quote_label(alone.method)
     text = f"{name} on one site alone reaches the target in {seconds}, so distributing {_describe_gain(comparison)}"
@@ -61,7 +62,7 @@ def _describe_gain(comparison: Comparison) -> str:
     if last is None:
         return f"pays {'already ' * is_range}at {rate_label(race.rates[0])}"
     if last is not race.ranges[-1]:
-        return f"pays only from {last.end_text}"
+        return f"pays {'' if comparison.upper_bounds else 'only '}from {last.end_text}"
     return f"{'gains nothing clear' if last.is_tie else 'does not pay'} {'up to' if is_range else 'at'} {last.end_text}"
 
 
@@ -108,7 +109,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
                 by_seed = own.log_times.get(verdict.leaders[0])
                 logs = [one[at] for one in by_seed.values()] if by_seed else own.one_site_log_times
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
-                value = geomean_cell(mean_interval(logs), TIME_SCALES)
+                value = mark_upper_bound(own, verdict.leaders[0], geomean_cell(mean_interval(logs), TIME_SCALES))
                 yield f"first to {_goal(own.target)}, {where}", verdict, value, "faster"
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
@@ -120,7 +121,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
         if rated and (verdict := decide_readings(rated).at()):
             best = sent[verdict.leaders[0]]
             value = geomean_cell(mean_interval([*best.by_seed.values()]), SIZE_SCALES)
-            yield criterion, verdict, value, "fewer"
+            yield criterion, verdict, mark_upper_bound(comparison, verdict.leaders[0], value), "fewer"
 
 
 def _goal(target: Target) -> str:
@@ -132,11 +133,13 @@ def _lead_cell(verdict: Verdict, value: Cell, better: str) -> Cell:
     if not second or math.isinf(verdict.lead):
         return Cell("no other method sends zero bytes" if value.value == 0 else "no other method reaches it")
     lead = Interval(verdict.lead, verdict.half_width or math.nan, 1)
+    if verdict.lead_bound == "?":
+        return Cell(f"not measured against {second}")
     if better:
-        cell = geomean_cell(lead, RATIO_SCALES)
+        cell = geomean_cell(lead, RATIO_SCALES).mark_bound(verdict.lead_bound)
         text = (
             f"within {RESOLUTION:.1%} of {second}"
-            if verdict.lead < RESOLUTION
+            if verdict.lead < RESOLUTION and not cell.bound
             else f"{cell.text} {better} than {second}"
         )
     else:
@@ -193,8 +196,9 @@ def method_table(comparison: Comparison) -> Table:
         row.append(build_quantity_cell(sent, SIZE_SCALES))
         if target.exists:
             logs = comparison.log_times[method.label].values()
-            row += [to_target_cell(method, [one[at] for one in logs], TIME_SCALES) for at in range(len(places))]
-            row += [to_target_cell(method, [*one[method.label].by_seed.values()], SIZE_SCALES) for one in log_bytes]
+            row += [to_target_cell(method, target, [one[at] for one in logs], TIME_SCALES) for at in range(len(places))]
+            sizes = ([*readings[method.label].by_seed.values()] for readings in log_bytes)
+            row += [to_target_cell(method, target, by_seed, SIZE_SCALES) for by_seed in sizes]
         rows.append(row)
     return add_epsilon_column(Table("methods", "Methods", header, rows), [method.runs for method in comparison.shown])
 
@@ -204,17 +208,23 @@ def _seeds_cell(method: Method) -> Cell:
     return Cell(f"{count}" if ended == count else f"{ended} of {count} ended", count)
 
 
-def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
+def mark_upper_bound(comparison: Comparison, label: str, cell: Cell) -> Cell:
+    """Return the cell of a choice's cost to the target, as an upper bound if it is one."""
+    return cell.mark_bound("≤" if label in comparison.upper_bounds else "")
+
+
+def to_target_cell(method: Method, target: Target, logs: Sequence[float], units: Sequence[tuple[float, str]]) -> Cell:
     """Return a table cell with the geometric mean, over seeds, of the time or bytes to reach the target loss.
 
-    If some seeds never reach it, the cell shows how many do.
+    If some seeds never reach it, the cell shows how many do. If one starts below it, the mean is an upper bound.
 
     Args:
         logs: the log of the time or bytes to the target, per seed; infinity if never reached.
     """
     reached_count = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
     if reached_count == len(logs):
-        return replace(geomean_cell(mean_interval(logs), units), units=tuple(units))
+        cell = replace(geomean_cell(mean_interval(logs), units), units=tuple(units))
+        return cell.mark_bound("≤" if method.starts_below(target) else "")
     if method.lacks_loss(method.settings[0].kind):
         return Cell("–")
     if reached_count:
@@ -242,12 +252,12 @@ def time_tables(comparison: Comparison) -> list[Table]:
     if rates and target.exists:
         logs = {label: np.stack([*seeds.values()], axis=-1) for label, seeds in comparison.network_log_times.items()}
         for method in comparison.shown:
-            cells = (to_target_cell(method, by_seed, TIME_SCALES) for by_seed in logs[method.label].tolist())
+            cells = (to_target_cell(method, target, by_seed, TIME_SCALES) for by_seed in logs[method.label].tolist())
             reached.append([method.label, *cells])
         if alone := comparison.one_site:
             interval = mean_interval(comparison.one_site_log_times)
             cell = replace(geomean_cell(interval, TIME_SCALES), units=TIME_SCALES)
-            reached.append([alone.label, *[cell] * len(rates)])
+            reached.append([alone.label, *[mark_upper_bound(comparison, alone.label, cell)] * len(rates)])
     for method in comparison.shown if rates else ():
         ends = [
             [float(table[run]["simulated_seconds"][run.final_row]) for run in method.averaged_runs] for table in under

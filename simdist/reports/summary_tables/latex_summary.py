@@ -58,6 +58,7 @@ def paper_table(comparison: Comparison) -> str:
         for at, place in enumerate(comparison.data.panel_networks):
             means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
+            texts = ["≤" * (label in comparison.upper_bounds) + text for label, text in zip(labels, texts, strict=True)]
             columns.append(
                 ((f"{unit} to {target.quantity} {target.text} at", place), texts, comparison.decide_on(place))
             )
@@ -82,6 +83,8 @@ def paper_table(comparison: Comparison) -> str:
         caption += f". {alone}"
     if any(map(any, bold)):
         caption += ". Bold: the winner, or those that tie"
+    if comparison.upper_bounds:
+        caption += ". ≤: beyond the target when first measured"
     if any("–" in texts for _, texts, _ in columns):
         unreported = any(method.lacks_loss(target.kind) for method in shown)
         caption += f". –: not {'reported, or not ' if unreported else ''}reached with every seed"

@@ -6,6 +6,7 @@ import math
 
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.loss_metrics import bytes_to_loss, lacks_loss, time_to_loss
+from simdist.reports.compare.verdict import Bound
 from simdist.reports.summary_tables.base import (
     SECOND_SCALES,
     SIZE_SCALES,
@@ -60,11 +61,12 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
     row += [build_quantity_cell(one["simulated_seconds"][-1] if one else None, SECOND_SCALES, so_far) for one in tables]
     if target.exists:
         never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")
+        bound: Bound = "≤" if target.is_passed_early(run.steps) else ""
         for one in tables:
             time = time_to_loss(one, target.loss, target.curve) if one else math.nan
-            row.append(never if time is None else build_quantity_cell(time, SECOND_SCALES))
+            row.append(never if time is None else build_quantity_cell(time, SECOND_SCALES).mark_bound(bound))
         sent = bytes_to_loss(run.steps, target.loss, target.curve)
-        row.append(never if sent is None else build_quantity_cell(sent, SIZE_SCALES))
+        row.append(never if sent is None else build_quantity_cell(sent, SIZE_SCALES).mark_bound(bound))
     return row
 
 

@@ -38,7 +38,7 @@ def build_scaling_table(comparison: Comparison) -> Table:
                     record[f"{kind} bytes"] = build_quantity_cell(size, SIZE_SCALES)
                 for name, rate in series.networks.items():
                     logs = series.measure_log_seconds(method.label, workers, rate)
-                    record[name] = to_target_cell(method, logs, TIME_SCALES)
+                    record[name] = to_target_cell(method, series.target, logs, TIME_SCALES)
                 records.append(record)
     quantities = " / ".join(dict.fromkeys(series.quantity for series in all_series))
     table = _tabulate("scaling", f"Bytes per worker and step, and simulated {quantities}", records)

@@ -23,7 +23,7 @@ def test_a_winner_has_its_lead_over_each_other_choice():
         "seconds": pytest.approx(1.1),
         "seconds_interval": pytest.approx([1.0, 1.21]),
         "leads": {
-            label: pytest.approx({"factor": seconds / 1.1, "low": seconds / 1.21, "high": seconds})
+            label: pytest.approx({"factor": seconds / 1.1, "low": seconds / 1.21, "high": seconds, "bound": ""})
             for label, seconds in (("low", 2), ("slow", 9))
         },
         "bandwidths": [130e6, 1e10],
@@ -57,4 +57,4 @@ def test_the_time_has_no_interval_without_a_multiplier(baseline):
 
 def test_a_choice_that_misses_the_target_has_only_a_least_factor():
     race = replace(RACE.select({"low", "dense"}), bounds={"slow": dict.fromkeys(RATES, 9.0)})
-    assert find_answer(race, 1e7, None).leads["slow"] == (pytest.approx(4.5), pytest.approx(4.5 / 1.1), None)
+    assert find_answer(race, 1e7, None).leads["slow"] == (pytest.approx(4.5), pytest.approx(4.5 / 1.1), None, "≥")

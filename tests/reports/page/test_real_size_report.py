@@ -79,7 +79,7 @@ def test_the_figure_draws_each_method_and_the_fastest_site_within_their_bands():
         ends = corners[np.isclose(corners[:, 0], RATES[0]), 1]
         assert (ends.min(), line.get_ydata()[0], ends.max()) == pytest.approx(expected[label])
         assert line.get_xdata()[[0, -1]] == pytest.approx([1e8, 1e10])
-        assert (line.get_alpha() == NEAR_MISS_OPACITY) == (label == "Short")
+        assert (line.get_alpha() == NEAR_MISS_OPACITY) == (label in ("Short", "Early"))
     assert axes.get_ylim() == pytest.approx((3 / 1.1 / 1.15, 1.15 * 30 * 20))
     legend = {" ".join(text.get_text().split()) for text in figure.legends[0].texts}
     assert {"Base (1.00×)", "Lean (2.00×, not as measured)", "Short (over 3.00×)", "Base alone"} <= legend
