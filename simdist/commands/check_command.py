@@ -34,7 +34,7 @@ from simdist.settings.named_config import to_plain_data
 from simdist.settings.units import format_epochs, format_size
 from simdist.storage.arguments.masking import mask_settings
 from simdist.storage.unused_settings import drop_shared_notes
-from simdist.studies.budgets import expand_budgets, list_budget_notes, resolve_budgets
+from simdist.studies.budgets import expand_budgets, list_budget_notes, resolve_budgets, scale_to_budgets
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.overrides import STUDY_KEYS, override_study
 from simdist.studies.rungs import expand_rungs
@@ -274,7 +274,8 @@ def check_and_format_study(study: StudySettings, gpu: GpuEstimates | None = None
         lines += [f"#     note: {note}" for note in notes if note not in shared]
         if resolved.budgets:
             some = "those that enclose the target among " if resolved.budgets == "auto" else ""
-            lines.append(f"#     budgets: {some}{', '.join(map(str, method.budget_steps))} steps")
+            steps = (str(scaled.steps) for scaled in scale_to_budgets(method.scenario, resolved.budgets))
+            lines.append(f"#     budgets: {some}{', '.join(steps)} steps")
             lines += [f"#     {note}" for note in list_budget_notes([method.scenario], resolved.budgets)]
     networks = [f"{key}={','.join(map(value_label, values))}" for key, values in study.networks.items()]
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")

@@ -6,8 +6,9 @@ created. The limits are based on measurements: at a limit, the work takes minute
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sized
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -68,6 +69,13 @@ IMPORTED_STEP_LIMIT = CountLimit(20_000_000, "steps", "each is a row of steps.pa
 SWEEP_POINT_LIMIT = CountLimit(
     10_000, "combinations", "each is a separate run, and all are validated before the first one starts"
 )
+
+
+def check_point_count(over: Mapping[str, Sized], **others: int) -> None:
+    """Raise InputError if a grid has too many points, given its values by key and the sizes of its other dimensions."""
+    sizes = [*others.items(), *((key, len(values)) for key, values in over.items())]
+    varied = [(name, size) for name, size in sizes if size > 1]
+    SWEEP_POINT_LIMIT.check(math.prod(size for _, size in varied), " x ".join(name for name, _ in varied))
 
 
 class MemoryNeed(NamedTuple):

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.machine.limits import check_point_count
 from simdist.planner.model_argument import is_bare_model, resolve_sweep
 from simdist.runs.sites import SiteLayout
 from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
@@ -49,7 +48,7 @@ def build_plan_scenarios(
     over = {**{key: values for key, values in sweep.over.items() if key != "seed"}, **varied}
     check_disjoint_keys(fixed, over)
     check_method_keys(sweep.methods, fixed, over)
-    SWEEP_POINT_LIMIT.check(max(1, len(sweep.methods)) * math.prod(map(len, over.values())), " x ".join(over))
+    check_point_count(over, methods=len(sweep.methods))
     titles = shorten_keys(list(over))
     splits = {f"mesh.{axis}": size for axis in ("stages", "tensor") if (size := getattr(sweep.base.mesh, axis)) > 1}
     scenarios: dict[str, Scenario] = {}

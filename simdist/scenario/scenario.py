@@ -6,7 +6,6 @@ A scenario is immutable. It is validated in the same way whether it comes from a
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
@@ -19,7 +18,7 @@ from simdist.compute_types import Checkpointing, MatmulDtype, to_matmul_dtype
 from simdist.engines.settings import EngineSettings
 from simdist.errors import InputError
 from simdist.files.folder_format import FORMAT_KEY, FORMAT_VERSION, dump_settings
-from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.machine.limits import check_point_count
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.device_kernels import run_gpu_kernels, time_gpu_kernels
@@ -282,6 +281,13 @@ def _check_budgets(value: tuple[float, ...] | str) -> tuple[float, ...] | str:
 
 #: The lengths of finished runs as multiples of ``steps``, or ``auto`` for those that enclose the target loss.
 Budgets: TypeAlias = Annotated[tuple[PositiveFloat, ...] | Literal["auto"], AfterValidator(_check_budgets)]
+#: The multiples of ``steps`` among which ``auto`` searches. They are close, because losses are interpolated linearly.
+AUTO_BUDGETS = (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1, 1.4, 2, 3)
+
+
+def count_budgets(budgets: Budgets) -> int:
+    """Return the number of lengths at which each point may be trained."""
+    return len(AUTO_BUDGETS if budgets == "auto" else budgets)
 
 
 class Sweep(Settings):
@@ -320,8 +326,7 @@ class Sweep(Settings):
 
     @model_validator(mode="after")
     def _check_grid(self) -> Sweep:
-        sizes = [max(1, len(self.methods)), *map(len, self.over.values())]
-        SWEEP_POINT_LIMIT.check(math.prod(sizes), " x ".join([*(["methods"] if self.methods else []), *self.over]))
+        check_point_count(self.over, methods=len(self.methods), budgets=count_budgets(self.budgets))
         check_disjoint_keys(self.fixed, self.over)
         check_method_keys(self.methods, self.fixed, self.over)
         if self.budgets and "steps" in self.over:

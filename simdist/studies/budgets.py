@@ -2,12 +2,13 @@
 
 With ``auto``, every method first trains budget 1, where the baseline sets the target. Then each takes the next shorter
 or longer of :data:`AUTO_BUDGETS`, on all its seeds, until every seed has a finished run on either side of the target.
+A study goes on below its smallest budget in the same way, whether that is listed or not.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -18,6 +19,7 @@ from simdist.reports.compare.budgets import merge_budgets
 from simdist.reports.compare.comparison import Comparison, compare_by_rung, compare_runs
 from simdist.reports.compare.loss_metrics import Target, loss_curve
 from simdist.reports.compare.methods import Method
+from simdist.reports.compare.token_multipliers import choose_reference
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.branching import (
     count_shared_steps,
@@ -32,12 +34,13 @@ from simdist.runs.sweep.runner import Launcher, Point, PointOutcome, expand_swee
 from simdist.runs.user_code import watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import override
-from simdist.scenario.scenario import Budgets
+from simdist.scenario.scenario import AUTO_BUDGETS, Budgets
+from simdist.storage.labels import list_labels
 from simdist.storage.output_folder import is_vacant
 from simdist.storage.run_reader import Run
 
-#: The multiples of ``steps`` among which ``auto`` searches. They are close, because losses are interpolated linearly.
-AUTO_BUDGETS = (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1, 1.4, 2, 3)
+#: The multiples of ``steps`` that a study adds for a method that is beyond the target at its smallest budget.
+_SPARE_BUDGETS = (0.03, 0.045, 0.0625, 0.09, *AUTO_BUDGETS)
 
 
 def resolve_budgets(budgets: Budgets, scenarios: Sequence[Scenario]) -> Budgets:
@@ -51,10 +54,10 @@ def resolve_budgets(budgets: Budgets, scenarios: Sequence[Scenario]) -> Budgets:
     return () if budgets == "auto" and not any(map(has_ending, scenarios)) else budgets
 
 
-def scale_to_budgets(scenario: Scenario, budgets: Budgets) -> list[Scenario]:
+def scale_to_budgets(scenario: Scenario, budgets: Budgets, with_spares: bool = False) -> list[Scenario]:
     """Return a scenario at each budget that it may train, shortest first; only itself without budgets.
 
-    Those of ``auto`` are rounded to end with a synchronization, and none of them ends within the warmup.
+    Those of ``auto`` and the spare ones are rounded to end with a synchronization, and none ends within the warmup.
 
     Raises:
         InputError: if two listed budgets round to the same number of steps, or one ends within the warmup.
@@ -62,9 +65,13 @@ def scale_to_budgets(scenario: Scenario, budgets: Budgets) -> list[Scenario]:
     if not budgets:
         return [scenario]
     steps, warmup, cycle = scenario.steps, scenario.lr_schedule.warmup, scenario.schedule.cycle
+
+    def round_budgets(multiples: Sequence[float]) -> set[int]:
+        rounded = (round(budget * steps / cycle) * cycle for budget in multiples if budget != 1)
+        return {steps, *(count for count in rounded if count > warmup)}
+
     if budgets == "auto":
-        rounded = (round(budget * steps / cycle) * cycle for budget in AUTO_BUDGETS if budget != 1)
-        counts = sorted({steps, *(count for count in rounded if count > warmup)})
+        counts = sorted(round_budgets(AUTO_BUDGETS))
     else:
         counts = sorted(round(budget * steps) for budget in budgets)
         if len({*counts}) < len(counts) or counts[0] <= warmup:
@@ -72,14 +79,15 @@ def scale_to_budgets(scenario: Scenario, budgets: Budgets) -> list[Scenario]:
                 f"budgets: got {list(budgets)}, which give {scenario.label or scenario.name!r} {counts} steps; "
                 f"expected distinct step counts above lr_schedule.warmup ({warmup}): raise steps, or remove a budget"
             )
-    return [override(scenario, {"steps": count}) for count in counts]
+    spares = {count for count in round_budgets(_SPARE_BUDGETS) if warmup < count < counts[-1]} if with_spares else ()
+    return [override(scenario, {"steps": count}) for count in sorted({*counts, *spares})]
 
 
-def expand_budgets(points: Sequence[Point], budgets: Budgets) -> list[Point]:
+def expand_budgets(points: Sequence[Point], budgets: Budgets, with_spares: bool = False) -> list[Point]:
     """Return each point at each budget. Budget 1 keeps its folder, so a finished study can be given budgets later."""
     expanded = []
     for point in points:
-        for scenario in scale_to_budgets(point.scenario, budgets):
+        for scenario in scale_to_budgets(point.scenario, budgets, with_spares):
             changes = {**point.changes, "steps": scenario.steps}
             unscaled = scenario.steps == point.scenario.steps
             expanded.append(point if unscaled else Point(folder_name(changes), changes, scenario))
@@ -135,12 +143,12 @@ def train_budgets(
     board: SweepObserver,
     publish: Callable[[Path], None],
     *,
-    or_diverged: bool = False,
+    is_study: bool = False,
 ) -> list[PointOutcome]:
     """Train the ``sweeps``, given by their folders at or below ``root``, together at their ``budgets``.
 
     Args:
-        or_diverged: see :func:`simdist.runs.sweep.runner.is_point_finished`.
+        is_study: whether to add shorter budgets where the target needs them, and count a diverged run as finished.
 
     Returns:
         The outcome of each budget that was needed or is stored, by point and then by length. Names are relative to
@@ -149,29 +157,39 @@ def train_budgets(
     points: list[Point] = []
     todo: list[Point] = []
     finished = set()
+    spares = set()
     callbacks = {}
     with ExitStack() as stack:
         for folder, sweep in sweeps.items():
             units = expand_sweep(sweep)
-            wanted = expand_budgets(units, budgets)
-            opened = open_sweep(sweep, folder, board, publish, or_diverged=or_diverged, points=wanted)
+            planned = {point.name for point in expand_budgets(units, budgets)}
+            wanted = expand_budgets(units, budgets, with_spares=is_study)
+            opened = open_sweep(sweep, folder, board, publish, or_diverged=is_study, points=wanted)
             stored, ready, callbacks[folder] = stack.enter_context(opened)
-            prefix, first = folder.relative_to(root), {point.name for point in units}
+            prefix = folder.relative_to(root)
+            first = {point.name for point in units} if budgets == "auto" else planned
             finished |= {str(prefix / name) for name in ready}
             for asked, point in zip(wanted, stored, strict=True):
                 points.append(replace(point, name=str(prefix / point.name)))
-                if budgets != "auto" or asked.name in first or not is_vacant(folder / point.name):
+                if asked.name not in planned:
+                    spares.add(points[-1].name)
+                if asked.name in first or not is_vacant(folder / point.name):
                     todo.append(points[-1])
-        launch = make_branching_launcher(carry_out, points) if budgets else carry_out
+        # Few studies need a spare budget, so no run saves a checkpoint for one.
+        branching = [point for point in points if point.name not in spares]
+        launch = make_branching_launcher(carry_out, branching) if budgets else carry_out
         outcomes: dict[str, PointOutcome] = {}
         while todo:
             batch = run_points(todo, finished, root, launch, board, lambda run: callbacks[run.parent](run))
             outcomes |= {outcome.point.name: outcome for outcome in batch}
             has_failed = any(outcome.summary.get("status") not in ("done", "diverged") for outcome in batch)
-            if budgets != "auto" or has_failed:
+            if has_failed or not (budgets == "auto" or spares):
                 break
-            if not (todo := _choose_next_points(points, outcomes, root)):
-                remove_branch_checkpoints(points, root)
+            todo = _choose_next_points(points, outcomes, root)
+            if labels := dict.fromkeys(str(point.scenario.label) for point in todo if point.name in spares):
+                board.print_line(f"Adding a shorter budget to enclose the target: {list_labels(labels)}")
+            if budgets == "auto" and not todo:
+                remove_branch_checkpoints(branching, root)
     return [outcomes[point.name] for point in points if point.name in outcomes]
 
 
@@ -201,6 +219,9 @@ def _choose_next_points(points: Sequence[Point], tried: Mapping[str, PointOutcom
     if not needed:  # only now are the targets final that depend on which methods miss the baseline's
         sizes = [size for series in whole.by_workers.values() for size in series.values()]
         needed = {name for one in (*races, *sizes) for name in list_needed(one, one.target)}
+        for race in races:
+            with suppress(InputError):  # it has no token multipliers
+                needed.update(list_needed(race, choose_reference(race)[0]))
     return [point for point in points if point.name in needed]
 
 
@@ -211,6 +232,7 @@ def _find_open_sides(method: Method, target: Target) -> list[int]:
         return []
     # More steps do not help a method that has stopped improving.
     improves = all(len(one) < 2 for one in curves) or fmean(one[-1] - one[-2] for one in curves if len(one) > 1) < 0
-    starts_below = any(float(losses[0]) <= target.loss for losses in curves)
+    # A single budget gives no curve, even if it meets the target exactly.
+    starts_below = any(losses[0] < target.loss or losses.tolist() == [target.loss] for losses in curves)
     ends_above = any(losses.min() > target.loss for losses in curves)
     return [-1] * starts_below + [1] * (ends_above and improves)

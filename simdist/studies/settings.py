@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from simdist.files.folder_format import dump_settings
+from simdist.machine.limits import check_point_count
 from simdist.reports.compare.planned_studies import StudyPlan
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.scenario import KINDS, Scenario, Sweep
@@ -96,6 +97,12 @@ class TuningSettings(Settings):
         """Return the tuned keys of one method and their initial grids."""
         return {**self.over, **self.methods.get(label, {})}
 
+    def check_size(self, labels: Iterable[str], rungs: int = 1) -> None:
+        """Raise InputError if the initial grids of these methods alone need too many runs."""
+        grids = filter(None, map(self.grids, labels))
+        trials = sum(min(self.trials, 1 + sum(len(values) - 1 for values in grid.values())) for grid in grids)
+        check_point_count({"tuning.seeds": self.seeds} if trials else {}, rungs=rungs, trials=trials)
+
 
 class StudySettings(Settings):
     """The configuration of a study, as run by ``simdist study``.
@@ -115,8 +122,8 @@ class StudySettings(Settings):
         budgets: the lengths at which each method is trained to the end of its schedule, so that the report compares
             only final losses. ``auto`` trains those that enclose the target, unless no learning rate decays. A list,
             such as ``[0.5, 1, 2]``, gives multiples of each method's ``steps``, and an empty one reads losses in the
-            middle of one run. Each method is tuned at budget 1. With ``lr_schedule.decay_fraction``, the budgets share
-            their constant-rate steps.
+            middle of one run. A method that is beyond the target at its smallest budget gets shorter ones. Each method
+            is tuned at budget 1. With ``lr_schedule.decay_fraction``, the budgets share their constant-rate steps.
         rungs: overrides under which the whole study is repeated, such as ``[{"workload.width": 32},
             {"workload.width": 64}]``, or ``{"workload.width": [32, 64]}`` for short. Each rung keeps the tokens per
             parameter and the global batch of ``base``, unless it sets ``steps`` or the batch. Its tuning starts from

@@ -188,10 +188,10 @@ def _train_final_runs(
     """Train and retime the ``sweeps``, given by their folders at or below ``root``, at the study's budgets."""
     board.restart()
     for folder, sweep in sweeps.items():
-        points = expand_budgets(expand_sweep(sweep), study.budgets)
+        points = expand_budgets(expand_sweep(sweep), study.budgets, with_spares=True)
         renamed = match_renamed(points, sweep, folder)
         _check_tuned_values([renamed.get(point.name, point) for point in points], folder)
-    outcomes = train_budgets(sweeps, study.budgets, root, carry_out, board, publish, or_diverged=True)
+    outcomes = train_budgets(sweeps, study.budgets, root, carry_out, board, publish, is_study=True)
     _raise_on_failures(outcomes)
     _retime_runs(study, [root / item.point.name for item in outcomes if item.summary["status"] == "done"], board)
     return outcomes
@@ -223,6 +223,7 @@ def run_tuning(
         RunError: if a trial fails, or all trials of a method diverge.
     """
     board = board or SweepObserver()
+    tuning.check_size(methods)
     with use_cluster(ray_address, parallel):
         tuned = build_candidates(base, _keep_stored_defaults(base, methods, tuning, out, board), tuning)
         check_existing_tuning(tuning, tuned, out)

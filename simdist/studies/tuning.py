@@ -54,7 +54,7 @@ class Candidate:
         search: the search over the tuned keys, or None if there are none.
         stored: hyperparameter values (as canonical JSON) -> name of an existing trial folder, which may use an earlier
             label of the method.
-        budget_steps: the ``steps`` of the method's reported runs at each token budget of its study.
+        budget_steps: the ``steps`` of the method's reported runs at each token budget that its study may train.
     """
 
     label: str

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.machine.limits import check_point_count
 from simdist.runs.stored_defaults import StoredDefaults
 from simdist.runs.sweep.grid import expand_grid
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import check_bandwidth_used, check_latency_used
-from simdist.scenario.scenario import Budgets
+from simdist.scenario.scenario import Budgets, count_budgets
 from simdist.storage.sweep_order import read_optional_yaml
 from simdist.studies.budgets import resolve_budgets, scale_to_budgets
 from simdist.studies.loading import STUDY_FILE
@@ -27,9 +28,18 @@ def resolve_study_budgets(study: StudySettings, out: Path | None = None) -> Stud
 
     Args:
         out: the study's folder. If that was started without this default, it keeps its budgets.
+
+    Raises:
+        InputError: if the study has too many final runs or trials.
     """
-    if study.budgets != "auto":
-        return study
+    budgets = _resolve_auto(study, out) if study.budgets == "auto" else study.budgets
+    sizes = {"methods": len(study.methods), "rungs": len(study.rungs)}
+    check_point_count({"seeds": study.seeds}, **sizes, budgets=count_budgets(budgets))
+    (study.tuning or TuningSettings()).check_size(study.methods, len(study.rungs))
+    return study.model_copy(update={"budgets": budgets})
+
+
+def _resolve_auto(study: StudySettings, out: Path | None) -> Budgets:
     budgets: Budgets = "auto"
     if out is not None and StoredDefaults(out).keeps_budgets:
         stored = read_optional_yaml(out / STUDY_FILE).get("budgets", ())
@@ -39,7 +49,7 @@ def resolve_study_budgets(study: StudySettings, out: Path | None = None) -> Stud
     if budgets == "auto":
         with suppress(InputError):  # check_study names the invalid method
             budgets = resolve_budgets(budgets, [point.scenario for point in expand_sweep(study.untuned)])
-    return study.model_copy(update={"budgets": budgets})
+    return budgets
 
 
 def check_study(study: StudySettings, from_shapes: bool = False) -> list[Candidate]:
@@ -58,7 +68,7 @@ def check_study(study: StudySettings, from_shapes: bool = False) -> list[Candida
         except InputError as error:
             raise InputError(f"networks, for method {method.label!r}: {error}") from None
     return [
-        replace(method, budget_steps=tuple(one.steps for one in scale_to_budgets(method.scenario, study.budgets)))
+        replace(method, budget_steps=tuple(one.steps for one in scale_to_budgets(method.scenario, study.budgets, True)))
         for method in methods
     ]
 

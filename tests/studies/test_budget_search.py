@@ -2,6 +2,7 @@
 
 import json
 import math
+import shutil
 
 import pytest
 
@@ -111,6 +112,42 @@ def test_search_follows_the_target_of_the_study(searched, tmp_path):
     run_study(make_study(target=target), tmp_path)
     assert list_budgets(tmp_path)["base"] == [20, 28]
     assert_encloses(compare([tmp_path]))
+
+
+def test_a_study_adds_shorter_budgets_than_the_listed_ones(searched, tmp_path):
+    shorter = searched[0] / "runs/fast,seed=0,steps=10"
+    target = 0.99 * read_run(shorter).summary["final_val_loss"]
+    study = make_study(methods={"fast": METHODS["fast"]}, budgets=[0.75, 1], target=target)
+    train(study, tmp_path)
+    comparison = compare([tmp_path])
+    assert list_budgets(tmp_path) == {"fast": [10, 14, 15, 20]}
+    assert_encloses(comparison)
+    assert choose_reference(comparison)[0].loss == target
+    same_run(shorter, tmp_path / "runs" / shorter.name)
+    assert train(study, tmp_path).steps == []
+    shutil.rmtree(tmp_path / "runs/fast,seed=0")
+    assert any("are missing" in caveat for caveat in compare([tmp_path]).cautions)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"seeds": [*range(600)], "budgets": [0.5, 0.75, 1, 1.5, 2, 3]}, "methods x budgets x seeds: got 10,800"),
+        ({"seeds": [*range(334)]}, "methods x budgets x seeds: got 10,020"),
+        ({"seeds": [*range(200)], "rungs": {"workload.rows": [6, 8]}}, "methods x rungs x budgets x seeds: got 12,000"),
+        ({"tuning": {"over": {"optimizer.lr": [1, 2]}, "seeds": [*range(1, 2001)]}}, "tuning.seeds: got 12,000"),
+    ],
+)
+def test_the_limit_on_runs_counts_every_dimension_before_any_work(changes, message, tmp_path):
+    with pytest.raises(InputError, match=message):
+        run_study(make_study(**changes), tmp_path / "study")
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("budgets", ["auto", (0.5, 0.75, 1, 1.5, 2, 3)])
+def test_the_limit_on_runs_counts_the_budgets_of_a_sweep(budgets, tmp_path):
+    with pytest.raises(InputError, match="budgets x seed: got"):
+        simdist.sweep(simdist.Scenario.from_dict(BASE), {"seed": range(2000)}, budgets=budgets, out=tmp_path)
 
 
 @pytest.mark.slow

@@ -64,9 +64,21 @@ def find_unit_budget(run: Run) -> Run | None:
 
 
 def _select_unit_budget(runs: Sequence[Run], definition: Mapping[str, Any]) -> Run | None:
-    own = definition.get("methods", {}).get(runs[0].saved.get("label"), {})
-    steps = {**definition.get("base", {}), **own, **definition.get("fixed", {})}.get("steps")
+    steps = _get_unit_steps(runs[0], definition)
     return next((run for run in runs if run.scenario.get("steps") == steps), None)
+
+
+def _get_unit_steps(run: Run, definition: Mapping[str, Any]) -> int:
+    own = definition.get("methods", {}).get(run.saved.get("label"), {})
+    return int({**definition.get("base", {}), **own, **definition.get("fixed", {})}.get("steps", 0))
+
+
+def _lacks_budgets(run: Run, definition: Mapping[str, Any]) -> bool:
+    """Return whether a merged run lacks a listed budget. Those that its study has added do not make up for one."""
+    if definition["budgets"] == "auto":
+        return True
+    listed = {round(budget * _get_unit_steps(run, definition)) for budget in definition["budgets"]}
+    return not listed <= {part.scenario["steps"] for part in run.budgets}
 
 
 def merge_budgets(runs: Sequence[Run], *, always: bool = False) -> list[Run]:
@@ -205,11 +217,11 @@ def list_budget_caveats(runs: Sequence[Run]) -> list[str]:
             "Only final losses of finished runs are compared. Values between two budgets are interpolated linearly, "
             "and all budgets use the same hyperparameters."
         )
-    planned = {file: read_yaml(file)["budgets"] for file in {*map(get_budget_file, listed)}}
+    planned = {file: read_yaml(file) for file in {*map(get_budget_file, listed)}}
     partial = dict.fromkeys(
         f"{quote_label(str(run.scenario.get('label')))} (up to {run.scenario['steps'] if run.finished else 0:,} steps)"
         for run in listed
-        if (budgets := planned[get_budget_file(run)]) == "auto" or len(run.budgets) < len(budgets)
+        if _lacks_budgets(run, planned[get_budget_file(run)])
     )
     if partial:
         caveats.append(

@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.reports.compare.budgets import find_unit_budget
+from simdist.reports.compare.budgets import find_unit_budget, get_study_file
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.loss_metrics import (
     STUDY_TARGET_RULE,
@@ -20,13 +20,14 @@ from simdist.reports.compare.loss_metrics import (
     final_loss,
     loss_curve,
     measure_overshoot,
+    round_target_up,
 )
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.multiplier_band import TokenMultiplier
 from simdist.reports.compare.run_conditions import count_batches
 from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.run_reader import Run
-from simdist.storage.schemas import Column
+from simdist.storage.schemas import Column, read_yaml
 
 
 def measure_token_multipliers(comparison: Comparison) -> dict[str, TokenMultiplier]:
@@ -55,11 +56,11 @@ def get_baseline(comparison: Comparison) -> Method:
 def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     """Return the loss at which multipliers are measured, and the tokens that the baseline needs for it.
 
-    A target set by the user takes precedence, and so does a study's own if it lies within the baseline's losses.
-    Otherwise, with budgets, it is the baseline's highest final loss at budget 1 (its own ``steps``). With listed
-    budgets, the report's default target is the loss of the largest, which no method that needs more tokens than the
-    baseline could reach. Without budgets, it is the report's target. The baseline's tokens are interpolated for each
-    seed as a rival's are, so that a copy of the baseline has the multiplier 1.
+    A loss that the user or the study has set takes precedence. Otherwise, with budgets, it is the baseline's highest
+    final loss at budget 1 (its own ``steps``). With listed budgets, the report's default target is the loss of the
+    largest, which no method that needs more tokens than the baseline could reach. Without budgets, it is the report's
+    target. The baseline's tokens are interpolated for each seed as a rival's are, so that a copy of the baseline has
+    the multiplier 1.
 
     Raises:
         InputError: as :func:`measure_token_multipliers`.
@@ -69,7 +70,8 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
     if not target.exists:
         raise InputError(f"token multipliers need a target loss, but {target.rule}")
     tokens = _accumulate_tokens(comparison)
-    if target.rule == STUDY_TARGET_RULE and _measure(baseline, tokens, target, 1.0).bound:
+    stored = read_yaml(get_study_file(baseline.runs[0]))["target"] if target.rule == STUDY_TARGET_RULE else None
+    if stored == "baseline" and _measure(baseline, tokens, target, 1.0).bound:
         target = choose_target(comparison.shown_runs, baseline=baseline.runs)
     if not target.by_hand and _get_source(baseline) == "budgets":
         target = _aim_at_unit_budget(baseline, target)
@@ -78,9 +80,11 @@ def choose_reference(comparison: Comparison) -> tuple[Target, float]:
         needed = _measure(baseline, tokens, one, 1.0)
         if needed.bound is None:
             return one, needed.value
+    final = max(final_loss(run, target.kind) for run in baseline.runs)
+    example = f", such as --target {round_target_up(final):.4g}" if math.isfinite(final) else ""
     raise InputError(
-        f"--target: got {target.goal}; token multipliers need a target between the first and the last value that every "
-        f"seed of the baseline ({baseline.label}) recorded"
+        f"--target: got {target.goal}, {target.rule}; token multipliers need a target between the first and the last "
+        f"value that every seed of the baseline ({baseline.label}) recorded{example}"
     )
 
 

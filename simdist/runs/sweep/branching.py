@@ -66,11 +66,12 @@ def make_branching_launcher(launch: Launcher, points: Sequence[Point]) -> Launch
     """Wrap a launcher so that each point starts from a checkpoint of another point with the same settings.
 
     Args:
-        points: all points that may ever run, including the finished ones.
+        points: all points that may ever branch, including the finished ones. Any other trains from step 1.
     """
-    families = group_families(points)
+    branching = group_families(points)
 
     def carry_out(todo: Sequence[Point], out: Path, board: SweepObserver) -> Iterator[tuple[Point, str]]:
+        families = {point.name: [point] for point in todo} | branching
         pending = {point.name: point for point in todo}
         queues: dict[str, list[Point]] = {}
         for point in todo:
@@ -78,7 +79,7 @@ def make_branching_launcher(launch: Launcher, points: Sequence[Point]) -> Launch
             queues.setdefault(first.name, []).append(point)
         # A batch has at most one point of each family, so its points can run in parallel.
         for row in zip_longest(*queues.values()):
-            batch = [_add_checkpoints(point, families[point.name]) for point in row if point is not None]
+            batch = [_add_checkpoints(point, branching.get(point.name, ())) for point in row if point is not None]
             for point in batch:
                 if count_shared_steps(point.scenario) and is_vacant(out / point.name):
                     _create_branch(point, families[point.name], out)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
-from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.machine.limits import check_point_count
 from simdist.runs.sweep.naming import LABEL, folder_name
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -43,7 +42,7 @@ def expand_grid[S: Scenario | Conditions](
     Raises:
         InputError: if a combination is invalid or there are too many.
     """
-    SWEEP_POINT_LIMIT.check(math.prod(map(len, over.values())), " x ".join(over))
+    check_point_count(over, methods=len(methods))
     points: dict[str, GridPoint[S]] = {}
     named = [({LABEL: label}, keys) for label, keys in methods.items()] or [({}, {})]
     for (label, keys), *values in itertools.product(named, *over.values()):

@@ -93,10 +93,9 @@ def test_a_target_takes_precedence_if_the_baseline_reaches_it(write_method, tmp_
     [
         ("{adamw: {}, muon: {}}", 2.5, None, 2.5, 2.5),
         ("{adamw: {}, muon: {}}", 2.5, 3.0, 3.0, 3.0),
-        ("{adamw: {}, muon: {}}", 1.2, None, 1.2, loss(100, 0.02)),
         ("{adamw: {}}", 2.5, None, loss(100, 0.02), loss(100, 0.02)),
     ],
-    ids=["kept", "overridden", "missed by the baseline", "another study"],
+    ids=["kept", "overridden", "another study"],
 )
 def test_a_folder_keeps_the_target_of_its_study(write_method, tmp_path, methods, stored, given, reported, reference):
     (tmp_path / "study.yaml").write_text(f"{{methods: {methods}, target: {stored}}}")
@@ -105,6 +104,14 @@ def test_a_folder_keeps_the_target_of_its_study(write_method, tmp_path, methods,
     comparison = compare([tmp_path], given)
     assert comparison.target.loss == pytest.approx(reported)
     assert choose_reference(comparison)[0].loss == pytest.approx(reference)
+
+
+@pytest.mark.parametrize("target", [1.2, 4.9])
+def test_no_other_loss_replaces_a_studys_target_outside_the_baselines_losses(write_method, tmp_path, target):
+    (tmp_path / "study.yaml").write_text(f"{{methods: {{adamw: {{}}}}, target: {target}}}")
+    write_method("adamw", [0.02])
+    with pytest.raises(InputError, match=rf"loss {target}, set by the study; .* such as --target 1\.542$"):
+        choose_reference(compare([tmp_path]))
 
 
 @pytest.mark.parametrize(
