@@ -1,7 +1,7 @@
 """The entries of the planner's disk cache, which can be read without PyTorch.
 
-An entry is gzipped JSON, which has a checksum and executes nothing. Its key is a hash of all inputs, including the code
-of simdist and the version of PyTorch.
+An entry is gzipped JSON, which has a checksum and executes nothing. Its key is a hash of all inputs, including the
+contents of the files that they name, the code of simdist and the version of PyTorch.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Any
 
 import simdist
+from simdist.files.named_files import hash_named_files
 from simdist.machine.user_cache import get_cache_folder, store_in_cache
+from simdist.runs.code_hash import find_references
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import RecordedSteps
@@ -47,9 +49,15 @@ def is_caching() -> bool:
     return _is_caching.get()
 
 
-def build_key(*inputs: object) -> str:
-    """Return the key of a result that depends only on simdist, PyTorch and the plain data ``inputs``."""
-    return hashlib.sha256(json.dumps([*inputs, _hash_code()], sort_keys=True).encode()).hexdigest()
+def build_key(*inputs: object) -> str | None:
+    """Return the key of a result that depends only on simdist, PyTorch, the plain data ``inputs`` and their files.
+
+    There is none if the inputs name a user's code, or a path that cannot be hashed.
+    """
+    files = hash_named_files(inputs)
+    if None in files.values() or find_references({"inputs": inputs}):
+        return None
+    return hashlib.sha256(json.dumps([*inputs, files, _hash_code()], sort_keys=True).encode()).hexdigest()
 
 
 @cache

@@ -20,7 +20,6 @@ from simdist.planner.cache_entries import (
     write_entry,
 )
 from simdist.planner.steps import StepEstimates
-from simdist.runs.code_hash import find_references
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import has_default_steps
 from simdist.scenario.stacking import iter_settings
@@ -56,13 +55,10 @@ def load_or_compute[T](kind: type[T], scenario: Scenario, question: object, comp
     Args:
         question: plain data that identifies the result, together with ``scenario``.
     """
-    network = scenario.network
-    device = scenario.compute
-    may_read_files = network.has_own_links or network.trace or device.profile or device.stragglers
-    recording = None if may_read_files else find_recording_key(scenario)
-    if recording is None:
+    recording = find_recording_key(scenario)
+    key = recording and build_key(recording, scenario.model_dump(mode="json", include=_TIMING_SECTIONS), question)
+    if key is None:
         return compute()
-    key = build_key(recording, scenario.model_dump(mode="json", include=_TIMING_SECTIONS), question)
     adapter = TypeAdapter(kind)
     if found := read_entry(key, lambda data: [adapter.validate_python(data["result"])]):
         return found[0]
@@ -82,10 +78,10 @@ def normalize_steps(scenario: Scenario) -> Scenario:
 
 
 def find_recording_key(scenario: Scenario) -> str | None:
-    """Return the key of a dry run, or None if the cache is off or the run reads files or code from outside simdist."""
+    """Return the key of a dry run, or None if the cache is off or the run's inputs cannot be hashed."""
     if not is_caching() or type(scenario.workload) is not Decoder:
         return None
     if not all(map(is_built_in, iter_settings(scenario))):
         return None
     settings = normalize_steps(scenario).model_dump(mode="json", exclude=_TIMING_SECTIONS)
-    return None if find_references(settings) else build_key(settings, scenario.lockstep)
+    return build_key(settings, scenario.lockstep)

@@ -13,6 +13,7 @@ from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
 from simdist.errors import Diverged, InputError, ProgramError, RunError, SimdistError, format_command, trap_exit
+from simdist.files.named_files import hash_run_inputs
 from simdist.machine.numerics_fingerprint import get_fingerprint
 from simdist.machine.out_of_memory import format_failed_allocation, format_memory_advice, is_out_of_memory
 from simdist.machine.signals import defer_signals, handle_signals, raise_if_interrupted
@@ -135,6 +136,7 @@ def _describe_environment(host: JobHost) -> dict[str, Any]:
     return {
         "seed": host.scenario.seed,
         "data_sha256": outline.data_hash,
+        **({"files_sha256": files} if (files := hash_run_inputs(host.scenario.to_dict())) else {}),
         **describe_user_code(host.scenario.to_dict()),
         "arithmetic": get_fingerprint(),
         "notes": list(outline.notes),

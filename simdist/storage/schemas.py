@@ -216,6 +216,7 @@ class Environment(FileSchema):
     resumed: list[MachineRecord] = Field(default_factory=list)
     numerics_changes: list[NumericsChange] = Field(default_factory=list)
     data_sha256: str | None = None
+    files_sha256: dict[str, str] = Field(default_factory=dict)
     data_partition: DataPartition | None = None
     libraries: dict[str, str] = Field(default_factory=dict)
     initial: dict[str, dict[str, _TensorSummary]] = Field(default_factory=dict)

@@ -52,9 +52,8 @@ def load_or_start[T](
 ) -> Callable[[], T]:
     """Like :func:`load_or_compute`, for a computation that ``start`` begins. Both return a function that waits."""
     parts = [_identify(part) for run in runs for part in (run, *run.budgets)] if is_caching() else [None]
-    if None in parts:
+    if None in parts or (key := build_key(kind.name, parts, inputs)) is None:
         return start()
-    key = build_key(kind.name, parts, inputs)
     stored: T | None = read_entry(key, kind.parse)
     if stored is not None:
         return lambda: stored

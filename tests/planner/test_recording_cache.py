@@ -62,6 +62,31 @@ def test_another_link_needs_no_dry_run_and_gets_the_fresh_answer(folder, monkeyp
     assert cached.notes == fresh.notes
 
 
+@pytest.mark.parametrize(
+    ("key", "value", "text"),
+    [
+        ("compute.codec", str, "int8: {{encode: {{1e6: {}ms}}}}"),
+        ("compute.profile", str, "forward: {}ms"),
+        ("compute.stragglers", lambda path: {"name": "trace", "path": str(path)}, "step,worker,slowness\n1,0,{}"),
+        ("network.trace", lambda path: {"path": str(path)}, "time,bandwidth\n0,{}Mbit/s"),
+    ],
+)
+def test_an_entry_belongs_to_the_contents_of_the_files_that_any_setting_names(folder, tmp_path, key, value, text):
+    file = tmp_path / "input.csv"
+
+    def load(contents, result):
+        file.write_text(text.format(contents))
+        with caching_recordings():
+            return recording_cache.load_or_compute(int, override(BASE, {key: value(file)}), "", lambda: result)
+
+    assert [load(2, 1), load(3, 2), load(2, 3)] == [1, 2, 1]
+
+
+def test_inputs_that_cannot_be_hashed_have_no_key(tmp_path):
+    assert cache_entries.build_key({"network": {"collectives": "/mine.py:Ring"}}) is None
+    assert cache_entries.build_key({"corpus": [f"file:{tmp_path}"]}) is None
+
+
 def test_every_other_input_has_its_own_entry(folder, monkeypatch):
     changes = [{}, {"workload.batch": 2}, {"wire.grads": "bf16"}, {"compute.device": "a100"}]
     for change in changes:

@@ -123,7 +123,10 @@ def test_a_study_adds_shorter_budgets_than_the_listed_ones(searched, tmp_path):
     assert list_budgets(tmp_path) == {"fast": [10, 14, 15, 20]}
     assert_encloses(comparison)
     assert choose_reference(comparison)[0].loss == target
-    same_run(shorter, tmp_path / "runs" / shorter.name)
+    assert (
+        read_run(tmp_path / "runs" / shorter.name).summary["params_sha256"]
+        == read_run(shorter).summary["params_sha256"]
+    )
     assert train(study, tmp_path).steps == []
     shutil.rmtree(tmp_path / "runs/fast,seed=0")
     assert any("are missing" in caveat for caveat in compare([tmp_path]).cautions)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
+from simdist.reports.compare.comparison import compare
 from simdist.storage.atomic import remove_path
 from simdist.studies.loading import find_study_folder
 from simdist.studies.preflight import StudyEstimate
@@ -25,6 +26,17 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Path:
     out = tmp_path_factory.mktemp("studies") / "out"
     run_study(study(**PLAIN), out)
     return out
+
+
+def test_runs_are_not_reused_after_a_file_of_their_settings_was_edited(tmp_path: Path) -> None:
+    (profile := tmp_path / "profile.yaml").write_text("forward: 1ms")
+    settings = study(methods={"SGD": {"compute.profile": str(profile)}}, tuning=None, seeds=[0], networks={})
+    run_study(settings, tmp_path / "out")
+    assert [outcome.status for outcome in run_study(settings, tmp_path / "out")] == ["skipped"]
+    profile.write_text("forward: 2ms")
+    with pytest.raises(InputError, match=r"the file of compute\.profile was edited"):
+        run_study(settings, tmp_path / "out")
+    assert any("was edited after the run" in notice for notice in compare([tmp_path / "out"]).notices())
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from simdist.communication.ledger import describe_padding_share
+from simdist.files.named_files import list_edited_files
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.reports.compare.budgets import describe_missed_budgets, get_study_file, list_budget_caveats
 from simdist.reports.compare.loss_metrics import UNSENT_BYTES, Target
@@ -81,6 +82,10 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
         messages += [f"{run.label}: {note}." for note in describe_estimate(min(filter(None, samples), default=None))]
     edited = [run for run in runs if run.scenario_edited]
     messages += _warn(edited, "scenario.yaml was changed after the run: {}. The settings shown may not be those used.")
+    messages += _warn(
+        [run for run in runs if list_edited_files(run.training_environment, run.saved)],
+        "A file of its settings was edited after the run: {}. Times that are simulated now use the new contents.",
+    )
     stale = [run for run in runs if run.outdated]
     messages += _warn(stale, "Retimings made before the run was resumed are not shown: {}. Run simdist retime again.")
     unfinished = [run for run in runs if not run.finished]

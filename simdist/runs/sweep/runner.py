@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from simdist.errors import InputError, join_first, warn_caller
+from simdist.files.named_files import list_edited_files
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
 from simdist.runs.observers import RunObserver, SweepObserver
@@ -27,7 +28,7 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
 from simdist.settings.units import format_time
 from simdist.storage.atomic import write_text_atomically
-from simdist.storage.config_diff import describe_differences, flatten_config, flatten_with_indices
+from simdist.storage.config_diff import describe_differences, flatten_config, flatten_with_indices, is_within
 from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.storage.schemas import (
@@ -184,6 +185,9 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
     differences = describe_differences(was, flatten_with_indices(wanted, free), (*EXECUTION_SECTIONS, *free))
     code = compare_user_code(environment, wanted)
     differences += [f"the code of {code.describe(key)}" for key in code.certain]
+    differences += [
+        f"the file of {key} was edited" for key in list_edited_files(environment, wanted) if not is_within(key, free)
+    ]
     if not differences and is_scenario_edited(folder, environment):
         return (
             "its scenario.yaml was edited or belongs to another run: it does not match scenario_sha256 in "
