@@ -116,7 +116,7 @@ def plan_command(
     if out is not None and len(points) > 1:
         stored = StoredDefaults(out)
         given = {*parse_set(changes), *parse_over(over)}
-        points = {name: change_plan(one, stored.find_overrides(one, given, name)) for name, one in points.items()}
+        points = {name: change_plan(one, stored.find_overrides(one, name, given)) for name, one in points.items()}
         for note in stored.describe():
             print_notice(note)
     layouts: dict[str, dict[str, Any]] = {}

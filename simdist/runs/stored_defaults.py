@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from copy import copy
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.folder_format import find_run_folders
 from simdist.scenario import Scenario
+from simdist.scenario.given_keys import list_given_keys
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import get_server_rate
 from simdist.storage.config_diff import flatten_config
@@ -44,25 +46,32 @@ class StoredDefaults:
         """Whether any run in the folder was started before studies had budgets by default."""
         return any(started < BUDGETS_SINCE for started in self._formats.values())
 
-    def find_overrides(self, scenario: Scenario, given: Collection[str] = (), name: str = "") -> dict[str, Any]:
+    def find_overrides(
+        self, scenario: Scenario, name: str = "", given: Collection[str] | None = None
+    ) -> dict[str, Any]:
         """Return the overrides that give ``scenario`` the former defaults of the most similar stored run.
 
         Args:
-            given: the dotted keys that the user has set, which keep their values.
             name: the folder of the scenario's own run, if that is known.
+            given: the dotted keys that keep their values; by default, all that the user has set.
         """
         if not self._runs:
             return {}
         settings = flatten_config(scenario.to_dict())
         if name not in self._runs:
             name = max(self._runs, key=lambda run: sum(self._runs[run].get(key) == settings[key] for key in settings))
+        given = list_given_keys(scenario) if given is None else given
         explicit = {*given, *(["overlap.policy"] if scenario.overlap.model_fields_set else [])}
         former = find_former_defaults(
             self._runs[name], settings, get_server_rate(scenario.compute), self._formats[name]
         )
         overrides = {key: value for key, value in former.items() if key not in explicit - PARTLY_DEFAULT_KEYS}
-        self._kept |= overrides
+        self._kept = self._kept | overrides
         return overrides
+
+    def apply_to_base(self, base: Scenario) -> Scenario:
+        """Return the base of a sweep or study with its former defaults, since every key in its file counts as set."""
+        return override(base, copy(self).find_overrides(base))
 
     def apply_to_methods(
         self, base: Scenario, methods: Mapping[str, Mapping[str, Any]], tuned: Mapping[str, Mapping[str, list[Any]]]
@@ -71,7 +80,7 @@ class StoredDefaults:
         result = {label: dict(keys) for label, keys in methods.items()}
         for label, keys in result.items() if self._runs else ():
             first = keys | {key: values[0] for key, values in tuned[label].items()}
-            keys |= self.find_overrides(override(base, {**first, "label": label}), flatten_config(first))
+            keys |= self.find_overrides(override(base, {**first, "label": label}))
         return result
 
     def describe(self) -> list[str]:

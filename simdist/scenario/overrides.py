@@ -29,6 +29,7 @@ from simdist.files.yaml_io import parse_yaml
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.route_latency import ONE_WAY, count_latencies, separate_hosts
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
+from simdist.scenario.given_keys import record_given_keys
 from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions, get_server_rate
 from simdist.scenario.validation_errors import validate_settings
@@ -132,7 +133,8 @@ def override[S: Scenario | Conditions](scenario: S, changes: Mapping[str, Any]) 
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
     if "schedule" in data and not data["schedule"].timeless and data["overlap"] == NoOverlap():
         data["overlap"] = Dataflow()  # validation restores `none` if the new schedule needs it too
-    changes = {canonicalize_key(key, value): to_plain_data(value, scenario.kinds) for key, value in changes.items()}
+    given = {canonicalize_key(key, value): value for key, value in changes.items()}
+    changes = {key: to_plain_data(value, scenario.kinds) for key, value in given.items()}
     changes = complete_speed_settings(changes, "compute.", getattr(data.get("compute"), "software", None))
     for section, (choice, _) in SECTION_SELECTORS.items():  # Saved scenarios refer to files by absolute path.
         if isinstance(name := changes.get(f"{section}.{choice}"), str):
@@ -178,6 +180,8 @@ def override[S: Scenario | Conditions](scenario: S, changes: Mapping[str, Any]) 
     changed = _follow_device(scenario, changed, changes)
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
+    if not isinstance(changed, Conditions):
+        record_given_keys(changed, cast("Scenario", scenario), given)
     return keep_attached_config(scenario, changed)
 
 

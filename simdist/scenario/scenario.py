@@ -27,6 +27,7 @@ from simdist.optimizers.param_groups import check_parameter
 from simdist.program.run_length import set_run_length
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.given_keys import GivenKeys
 from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName as FolderName
 from simdist.scenario.names import Label as Label
@@ -155,6 +156,7 @@ class Scenario(Settings):
 
     #: Whether ``simdist plan`` chooses the number of steps. Overriding ``steps`` clears this, and training ignores it.
     _has_default_steps: bool = False
+    _given: GivenKeys = GivenKeys()
 
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:

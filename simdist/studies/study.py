@@ -100,7 +100,8 @@ def _run_methods(
 ) -> list[PointOutcome]:
     """Run what is missing of a study's present methods. ``session`` keeps Ray open for further methods."""
     kept = _keep_stored_defaults(study.base, study.methods, study.tuning or TuningSettings(), out, board)
-    study = resolve_study_budgets(study.model_copy(update={"methods": kept}), out)
+    base = StoredDefaults(out).apply_to_base(study.base)
+    study = resolve_study_budgets(study.model_copy(update={"base": base, "methods": kept}), out)
     with ExitStack() as stack:
         rungs = expand_rungs(study) if study.rungs else []
         studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}

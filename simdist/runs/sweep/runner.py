@@ -28,7 +28,7 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
 from simdist.settings.units import format_time
 from simdist.storage.atomic import write_text_atomically
-from simdist.storage.config_diff import describe_differences, flatten_config, flatten_with_indices, is_within
+from simdist.storage.config_diff import describe_differences, flatten_with_indices, is_within
 from simdist.storage.migration.added_keys import adopt_added_keys
 from simdist.storage.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.storage.schemas import (
@@ -292,7 +292,9 @@ def open_sweep(
     all_points = [*(points or expand_sweep(sweep))]
     pin_user_code({point.name: point.scenario.to_dict() for point in all_points})
     with claim_folder(out, "sweep", several=True) as claim:
-        all_points = _keep_stored_defaults(all_points, sweep, out, board)
+        stored = StoredDefaults(out)
+        all_points = _keep_stored_defaults(all_points, stored, board)
+        sweep = sweep.model_copy(update={"base": stored.apply_to_base(sweep.base)})
         renamed = match_renamed(all_points, sweep, out)
         all_points = [renamed.get(point.name, point) for point in all_points]
         ready = find_finished_points(all_points, out, or_diverged=or_diverged)
@@ -313,13 +315,11 @@ def open_sweep(
         review_points({point.name: point.scenario for point in all_points}, out, board)
 
 
-def _keep_stored_defaults(points: Sequence[Point], sweep: Sweep, out: Path, board: SweepObserver) -> list[Point]:
-    """Return the points with the former defaults that the runs in ``out`` were started with, if any."""
-    stored = StoredDefaults(out)
+def _keep_stored_defaults(points: Sequence[Point], stored: StoredDefaults, board: SweepObserver) -> list[Point]:
+    """Return the points with the former defaults that the stored runs were started with, if any."""
     kept = []
     for point in points:
-        given = flatten_config({**sweep.methods.get(point.changes.get(LABEL, ""), {}), **sweep.fixed, **point.changes})
-        overrides = stored.find_overrides(point.scenario, given, point.name)
+        overrides = stored.find_overrides(point.scenario, point.name)
         kept.append(replace(point, scenario=override(point.scenario, overrides)))
     for note in stored.describe():
         board.print_line(note)
