@@ -295,9 +295,9 @@ class Study(Sequence[Run]):
 
     def report(self, out: str | Path | None = None, *, target: float | str | None = None) -> Path:
         """Write the HTML report of these runs, and return its path. :func:`simdist.report` has more options."""
-        from simdist.api.reporting import report_folders
+        from simdist.api.loading import report
 
-        return report_folders(self.folders, out, {}, None, target=target, **describe_request(self))
+        return report(self, out, target=target)
 
     def at_size(
         self,

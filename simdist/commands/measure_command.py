@@ -22,7 +22,7 @@ from simdist.planner.model_replacement import build_plan_points
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import extend_sweep, load, parse_set
-from simdist.settings.units import format_size, format_time
+from simdist.settings.units import format_digits, format_size, format_time
 from simdist.studies.loading import load_definitions
 from simdist.studies.settings import StudySettings
 
@@ -90,7 +90,11 @@ def _list_rows(label: str, entry: Mapping[str, Any]) -> Iterator[list[str]]:
     sides = (entry["predicted"], entry["measured"])
     quantities: list[tuple[str, list[Any], Any]] = [
         ("step time", [side["step_seconds"] for side in sides], _format_seconds),
-        (f"loss in step {len(sides[0]['losses'])}", [side["losses"][-1] for side in sides], "{:#.5g}".format),
+        (
+            f"loss in step {len(sides[0]['losses'])}",
+            [side["losses"][-1] for side in sides],
+            partial(format_digits, digits=5),
+        ),
         ("payload per step", [side["step_bytes"] for side in sides], lambda size: format_size(size, 4)),
     ]
     for index, (title, (predicted, measured), show) in enumerate(quantities):

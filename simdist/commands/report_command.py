@@ -223,6 +223,11 @@ def check_table_names(names: str, with_model: bool) -> None:
     _parse_table_names(names, get_args(RealSizeTableName if with_model else ReportTableName))
 
 
+def is_real_size_table(names: str) -> bool:
+    """Return whether a report at real size has all the tables that ``--table`` names."""
+    return names == ALL or {name.strip() for name in names.split(",")} <= {*get_args(RealSizeTableName)}
+
+
 def select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
     """Return the tables that ``--table`` names. Raise InputError if one is not among them."""
     known: dict[str, Table] = {table.name: table for table in found}

@@ -28,13 +28,14 @@ from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import parse_set
 from simdist.settings.units import format_count
+from simdist.studies.planned_answer import build_planned_cluster
 from simdist.studies.real_size import check_model, compare_at_size, complete_link
 
 
 def real_size_command(
     paths: list[Path],
     out: Path | None,
-    model: str,
+    model: str | StudyPlan,
     changes: Sequence[str],
     layout: SiteLayout,
     *,
@@ -51,18 +52,24 @@ def real_size_command(
 ) -> dict[str, Any]:
     """Plan a study's methods on a model and cluster, write the report, print its summary, and return its data.
 
-    The options are those of ``plan_command`` and ``report_command``.
+    The options are those of ``plan_command`` and ``report_command``. A study's own plan may stand for ``model``.
     """
-    check_model(model)
     inches = parse_figure_width(figure_width, "--figure-width")
     study = compare(paths, target, split_keys(group_by))
-    layout = complete_link(layout, parse_set(changes))
     with caching_recordings(not trusted):
-        if measured is not None:
-            changes = [*changes, calibrate_command(model, changes, layout, measured)]
-        [cluster] = resolve_plan_scenarios(model, changes, (), layout).values()
+        if isinstance(model, StudyPlan):
+            cluster = build_planned_cluster(model, parse_set(changes), layout, trusted)
+            given = model.given | parse_set(changes)
+            tokens = tokens or model.tokens
+        else:
+            check_model(model)
+            layout = complete_link(layout, parse_set(changes))
+            if measured is not None:
+                changes = [*changes, calibrate_command(model, changes, layout, measured)]
+            [cluster] = resolve_plan_scenarios(model, changes, (), layout).values()
+            given = parse_set(changes)
         folder = choose_real_size_folder(paths, out, cluster.name)
-        comparison = compare_at_size(study, cluster, parse_set(changes), tokens, trusted)
+        comparison = compare_at_size(study, cluster, given, tokens, trusted)
     tables = select_tables(list_real_size_tables(comparison), chosen or "all")
     page = write_real_size_report(comparison, folder, inches, export_csv(tables, csv))
     figure = shown(folder / "figures" / f"{FIGURE}.png")

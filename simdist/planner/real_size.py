@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -37,6 +38,7 @@ from simdist.planner.step_surface import fit_step_surface
 from simdist.planner.trainable_scenario import describe_training
 from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.one_site import list_redundant_on_one_site
 from simdist.reports.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
@@ -125,6 +127,11 @@ def compare_plans(
         choices[label] = Choice(method, curve, estimate.global_batch, alone, *sizes, settings, estimate.step_range)
         plans[label] = estimate
 
+    varied = {}
+    for label, settings in methods.items():
+        with suppress(InputError):  # the loop below names it
+            varied[label] = vary_scenario(base, settings).to_dict()
+    redundant = list_redundant_on_one_site(varied)
     for label, settings in methods.items():
         name = label
         method = aliases.get(label, label)
@@ -137,7 +144,7 @@ def compare_plans(
             if is_exact(scenario):
                 exact.append(label)
             name = f"{label}, one site alone"
-            if label in aliases or not has_slow_links:
+            if label in aliases or label in redundant or not has_slow_links:
                 continue
             if site := plan_method_alone(scenario, simulators, planner):
                 add_choice(name, label, site.plan, {**site.settings, **site.fit.settings}, True)

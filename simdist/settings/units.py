@@ -178,6 +178,16 @@ def parse_time(value: Any) -> float:
     return _check_range(plain, _TIME_RANGE, value, "time", "seconds")
 
 
+def format_digits(value: float, digits: int = 3) -> str:
+    """Format a number with significant digits, including trailing zeros but no trailing point.
+
+    >>> [format_digits(value) for value in (1.2, 99.96, 150.2, 1502.0)]
+    ['1.20', '100', '150', '1,500']
+    """
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.0f}" if 10 ** (digits - 1) <= abs(rounded) < 1e6 else f"{value:#.{digits}g}"
+
+
 def round_to_digits(value: float, digits: int, to_integer: Callable[[float], int]) -> float:
     """Round a positive value to significant digits, with a function such as ``math.ceil``.
 

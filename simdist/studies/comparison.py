@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -17,6 +18,9 @@ from simdist.machine.progress_bars import track
 from simdist.reports.compare.assumptions import format_changes, list_changes, split_request
 from simdist.reports.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
 from simdist.reports.compare.link_map import LinkMap
+from simdist.reports.compare.loss_metrics import Target
+from simdist.reports.compare.one_site import list_redundant_on_one_site
+from simdist.reports.compare.planned_studies import TOY_TARGET_RULE, read_study_plan
 from simdist.reports.compare.winners import count_choices
 from simdist.reports.page.experiment_summary import describe_latency
 from simdist.reports.simulation.alignment import compare_alike, list_retimed_folders
@@ -96,6 +100,9 @@ def build_comparison(
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
         add_second_size = start_second_size(paths, target, by, bool(trusted)) if explained else None
         whole = compare_by_rung(paths, by, compare_race)
+        planned = read_study_plan(whole.runs)
+        if planned and planned.cluster and target is None and not (retime or requested or whole.rungs):
+            whole = replace(whole, target=Target(math.nan, whole.target.kind, TOY_TARGET_RULE), baseline_target=None)
         if add_second_size is not None:
             add_link_map = start_link_map(whole)
             waits = {rung: _start_explaining(race, requests[tuple(race.runs)]) for rung, race in whole.rungs.items()}
@@ -206,6 +213,8 @@ def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool
         return comparison
     slow = comparison.data.traffic.get("slow-link", {})
     runs = {label: run for label, run in comparison.first_runs.items() if slow.get(label) and _can_leave_sites(run)}
+    for label in list_redundant_on_one_site({label: run.scenario for label, run in runs.items()}):
+        del runs[label]
     if not runs:
         return comparison
     alone = {}

@@ -44,6 +44,7 @@ from simdist.storage.config_diff import flatten_config
 from simdist.storage.grouping import NATIVE_CODECS, select_method_settings
 from simdist.storage.labels import join_labels, join_words, quote_label
 from simdist.storage.run_reader import Run
+from simdist.studies.planned_answer import build_planned_cluster
 
 #: The settings that a method keeps at real size. The model and cluster supply the others.
 METHOD_KEYS = (*BASELINE, "clip_grad_norm", "clip_grad_scope", "privacy", "wire")
@@ -95,7 +96,7 @@ def complete_link(layout: SiteLayout, given: Collection[str]) -> SiteLayout:
 @preserve_user_state()
 def compare_folders_at_size(
     folders: Sequence[Path],
-    model: str,
+    model: str | StudyPlan,
     settings: Mapping[str, Any],
     layout: SiteLayout,
     tokens: float | None,
@@ -104,6 +105,10 @@ def compare_folders_at_size(
     trusted: bool,
 ) -> RealSizeComparison:
     """Return the comparison of ``simdist report --model``; see :meth:`simdist.Study.at_size`."""
+    if isinstance(model, StudyPlan):
+        cluster = build_planned_cluster(model, settings, layout, trusted)
+        given = {**model.given, **settings}
+        return compare_at_size(compare(folders, target, by), cluster, given, tokens or model.tokens, trusted)
     check_model(model)
     layout = complete_link(layout, settings)
     [cluster] = layout.split_batches(build_plan_points(model, settings, {}, layout), settings).values()

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist.errors import InputError
 from simdist.planner import contenders, ranking
 from simdist.planner.families import ADAMW, FAMILIES, MUON, ORTH_DION
 from simdist.scenario.loading import load_scenario
@@ -75,3 +76,7 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     status, printed, errors = call("report", folder, *written.scaled_from.options, "--out=again", "--json")
     assert status == 0, errors
     assert json.loads(printed)["answer"] == found["answer"]
+    status, printed, errors = call("report", folder, "--json")
+    assert (status, json.loads(printed)["answer"]) == (0, found["answer"]), errors
+    with pytest.raises(InputError, match="a toy's times do not rank"):
+        simdist.load(folder).fastest()

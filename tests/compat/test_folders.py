@@ -376,7 +376,9 @@ def test_a_repeated_sweep_gives_new_runs_the_stored_defaults_unless_they_are_giv
     assert "overlap.policy 'none', now 'dataflow'" in errors
     cli("sweep sweep --out=sweep --over=seed=0,1,2,3")
     assert simdist.load("sweep/seed=3").scenario.to_dict() == old.to_dict() | {"seed": 3}
-    Path("given.yaml").write_text(f"{Path('tiny.yaml').read_text()}\nevaluation: {{every: auto}}")
+    Path("given.yaml").write_text(
+        json.dumps(json.loads(Path("tiny.yaml").read_text()) | {"evaluation": {"every": "auto"}})
+    )
     for source in (["given.yaml"], ["tiny.yaml", "--set=evaluation.every=auto"]):
         status, _, errors = call("sweep", *source, "--out=sweep", "--over=seed=0,4")
         assert (status, "evaluation.every 0, now 'auto'" in errors) == (2, True)

@@ -252,34 +252,38 @@ def report(
     """Compare methods and write an HTML report with figures.
 
     With --model, --set changes the plans, and -v, --retime, --figure and --time do not apply. Without --model,
-    --set retimes the runs.
+    --set retimes the runs. The study of a plan is reported for that plan's model.
     """
-    from simdist.commands.report_command import check_table_names, report_command
+    from simdist.commands.report_command import check_table_names, is_real_size_table, report_command
     from simdist.planner.cache_entries import caching_recordings
     from simdist.reports.page.report_folder import choose_report_folder, lock_report_folder
     from simdist.reports.simulation.report_runs import prepare_report_runs
     from simdist.scenario.overrides import parse_over, parse_set
     from simdist.storage.staging import open_all_results
+    from simdist.studies.planned_answer import find_study_plan
 
     if as_json and (latex or table is not None):
         raise InputError(
             f"got both {'--latex' if latex else '--table'} and --json; expected only one (--json includes all tables)"
         )
     if table is not None:
-        check_table_names(table, with_model=model is not None)
+        check_table_names(table, with_model=model is not None or is_real_size_table(table))
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     networks = parse_over(retime or [], "--retime")
     planning = {"--tokens": tokens, "--measured": measured or measured_on, "--trust": trust}
     recorded = {"--retime": retime, "--figure": figure, "--time": time, "--verbose": verbose}
-    for option in (option for option, value in (planning if model is None else recorded).items() if value):
-        raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
+    asks_for_runs = retime or figure or time or (table is not None and not is_real_size_table(table))
     with (
         open_all_results(paths, out, print_notice) as (sources, shown),
         show_progress_bars(),
         caching_recordings(),
         ExitStack() as stack,
     ):
-        if model is not None:
+        planned = None if model or asks_for_runs else find_study_plan(sources)
+        unused = {"--measured": planning["--measured"]} if planned else recorded if model else planning
+        for option in (option for option, value in unused.items() if value):
+            raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
+        if (real_size := planned or model) is not None:
             from simdist.commands.report_real_size import real_size_command
             from simdist.runs.measured_step import parse_measured_step
             from simdist.runs.sites import SiteLayout
@@ -287,7 +291,7 @@ def report(
             return real_size_command(
                 sources,
                 out,
-                model,
+                real_size,
                 prepend_network(network, changes),
                 SiteLayout(sites, gpus_per_site, link, placement.specs),
                 measured=parse_measured_step(measured, parse_set(measured_on or [])),

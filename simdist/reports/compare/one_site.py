@@ -12,8 +12,13 @@ from simdist.reports.compare.interpolation import TimeCurve
 from simdist.reports.compare.loss_metrics import CurveKind, Target, value_at_targets
 from simdist.reports.compare.methods import Method
 from simdist.runs.replay.bandwidth_curve import find_crossing
+from simdist.storage.config_diff import is_within
+from simdist.storage.grouping import select_method_settings
 from simdist.storage.labels import group_by_reason, join_labels
 from simdist.storage.schemas import Column
+
+_BETWEEN_REPLICAS = ("compression.replicas", "schedule")
+_PLAIN_SCHEDULE = "every_step"
 
 
 class OneSiteTimes(NamedTuple):
@@ -53,6 +58,23 @@ class OneSiteReference(NamedTuple):
 def name_one_site(method: str) -> str:
     """Return the label of a method on one site alone."""
     return f"{method}, one site alone"
+
+
+def list_redundant_on_one_site(scenarios: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return the methods that add to another only how replicas compress or synchronize, given scenarios by label.
+
+    One site has no use for that, so they would stand there for the other method, with losses that are not its own.
+    """
+    changing = {}
+    plain = []
+    for label, scenario in scenarios.items():
+        settings = {"schedule.name": _PLAIN_SCHEDULE} | select_method_settings({**scenario, "steps": None})
+        between = {key: settings.pop(key) for key in [*settings] if is_within(key, _BETWEEN_REPLICAS)}
+        if between == {"schedule.name": _PLAIN_SCHEDULE}:
+            plain.append(settings)
+        else:
+            changing[label] = settings
+    return [label for label, settings in changing.items() if settings in plain]
 
 
 def find_reference(

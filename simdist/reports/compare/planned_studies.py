@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
@@ -17,6 +18,7 @@ from simdist.storage.sweep_order import read_optional_yaml
 #: A method that synchronizes fewer times than this is still held back by its first rounds.
 FEW_ROUNDS = 100
 TOY_TIMES_NOTE = "These times are the toy's, and do not rank the methods for the planned model: --model does."
+TOY_TARGET_RULE = "a toy's times do not rank the methods for its plan; report the study's folder, or give --target"
 
 #: Reports print these strings, which may come with someone else's folder.
 _Line = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f-\x9f]*$")]
@@ -65,8 +67,13 @@ class StudyPlan(Settings):
 def read_study_plan(runs: Iterable[Run]) -> StudyPlan | None:
     """Return the plan of the study to which all runs belong, if it has one."""
     file, *others = {get_study_file(run) for run in runs}
+    return None if others else read_plan_file(file)
+
+
+def read_plan_file(file: Path) -> StudyPlan | None:
+    """Return the plan in a ``study.yaml``, if it has one."""
     try:
-        return None if others else StudyPlan.model_validate(read_optional_yaml(file).get("scaled_from"))
+        return StudyPlan.model_validate(read_optional_yaml(file).get("scaled_from"))
     except ValidationError:
         return None
 

@@ -22,7 +22,7 @@ from simdist.reports.compare.multiplier_band import BAND_WIDENING, TokenMultipli
 from simdist.reports.compare.race import Race
 from simdist.reports.compare.uncertainty import Readings, measure_uncertainty
 from simdist.reports.compare.verdict import describe_tie_cost
-from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days
+from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days, format_digits
 from simdist.storage.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
 
 #: The budget for which times are shown if the user gave none.
@@ -320,8 +320,8 @@ class RealSizeComparison:
             others = join_labels(outcome.range.undecided, "or", 3)
             return self._name(leader), f"is fastest of those whose tokens are known; {others} may be faster.{margin}"
         rival = self._name(decider.rival)
-        needed = self.get_multiplier(leader).shown / decider.limit
-        reversal = f"At {rate_label(decider.bandwidth)}, {rival} would be faster with a multiplier below {needed:#.3g}×"
+        needed = format_digits(self.get_multiplier(leader).shown / decider.limit)
+        reversal = f"At {rate_label(decider.bandwidth)}, {rival} would be faster with a multiplier below {needed}×"
         return self._name(leader), f"{lead}.{margin} {reversal}; it has {self.get_multiplier(decider.rival).text}."
 
     def _name(self, label: str) -> str:

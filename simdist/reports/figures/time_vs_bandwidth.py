@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -137,9 +138,9 @@ def _draw_methods(
         curve = {**dict(zip(own_rates, np.exp(own_logs.mean), strict=True)), **comparison.time_curves.get(label, {})}
         dense = np.geomspace(rates[0], rates[-1], LINE_POINTS)
         is_bound = label in comparison.upper_bounds
-        look = styles[label].keywords(alpha=NEAR_MISS_OPACITY if is_bound else None)
-        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **look | {"linestyle": "none"})
-        axes.plot(dense, evaluate(curve, dense), **look | {"marker": ""})
+        style = partial(styles[label].keywords, alpha=NEAR_MISS_OPACITY if is_bound else None)
+        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **style(linestyle="none"))
+        axes.plot(dense, evaluate(curve, dense), **style(marker=""))
         if (logs.half_width > 0).any() and not is_bound:  # use offset error bars, because bands would overlap
             offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(points) - 1) / 2))
             bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}

@@ -12,6 +12,7 @@ from simdist.files.formats.latex import escape_latex, format_latex_row, format_l
 from simdist.files.formats.markdown import format_markdown_table
 from simdist.reports.compare.confidence_intervals import Interval
 from simdist.reports.compare.verdict import Bound
+from simdist.settings.units import format_digits
 
 #: headings for columns whose names in JSON and CSV are fixed
 _HEADINGS = {
@@ -193,7 +194,7 @@ def format_interval(mean: float, half: float) -> str:
     ('1.968 ± 0.012', '1.960')
     """
     if not math.isfinite(half) or half <= 0:
-        return f"{mean:#.4g}".rstrip(".")  # trailing zeros keep a column's digits equal
+        return format_digits(mean, 4)
     digits = min(9, max(0, 1 - math.floor(math.log10(half))))
     return f"{mean:.{digits}f} ± {half:.{digits}f}"
 
