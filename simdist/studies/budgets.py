@@ -179,6 +179,7 @@ def train_budgets(
         branching = [point for point in points if point.name not in spares]
         launch = make_branching_launcher(carry_out, branching) if budgets else carry_out
         outcomes: dict[str, PointOutcome] = {}
+        announced: set[str] = set()
         while todo:
             batch = run_points(todo, finished, root, launch, board, lambda run: callbacks[run.parent](run))
             outcomes |= {outcome.point.name: outcome for outcome in batch}
@@ -186,8 +187,10 @@ def train_budgets(
             if has_failed or not (budgets == "auto" or spares):
                 break
             todo = _choose_next_points(points, outcomes, root)
-            if labels := dict.fromkeys(str(point.scenario.label) for point in todo if point.name in spares):
-                board.print_line(f"Adding a shorter budget to enclose the target: {list_labels(labels)}")
+            labels = dict.fromkeys(str(point.scenario.label) for point in todo if point.name in spares)
+            if labels.keys() - announced:
+                board.print_line(f"Adding shorter budgets to enclose the target: {list_labels(labels)}")
+                announced.update(labels)
             if budgets == "auto" and not todo:
                 remove_branch_checkpoints(branching, root)
     return [outcomes[point.name] for point in points if point.name in outcomes]

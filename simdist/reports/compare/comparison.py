@@ -413,7 +413,8 @@ class Comparison:
     def upper_bounds(self) -> list[str]:
         """Those of :attr:`reaching`, and one site alone, whose costs to the target are only upper bounds."""
         labels = [one.label for one in self.shown if one.label in self.reaching and one.starts_below(self.target)]
-        return [*labels, self.one_site.label] if self.one_site and self.one_site.method in labels else labels
+        alone = self.one_site
+        return [*labels, alone.label] if alone and (alone.method in labels or alone.rivals) else labels
 
     @cached_property
     def time_curves(self) -> dict[str, TimeCurve]:

@@ -42,17 +42,19 @@ class OneSiteReference(NamedTuple):
         seconds: its simulated time to the target, as a geometric mean over seeds.
         pays_from: the bandwidth in bit/s from which a compared method is faster. It is the lowest simulated one if that
             suffices, and None if the highest does not.
+        rivals: the methods that may be faster there, because their times are only upper bounds.
     """
 
     method: str
     workers: int
     seconds: float
     pays_from: float | None
+    rivals: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
         """The reference's name in tables and figures."""
-        return name_one_site(self.method)
+        return name_one_site(" or ".join([self.method, *self.rivals]))
 
 
 def name_one_site(method: str) -> str:
@@ -96,7 +98,9 @@ def find_reference(
     sending = [one.label for one in methods if curves.get(one.label) and one.runs[0].bottleneck_bytes_per_step != 0]
     rates = [find_break_even([*curves[label]], np.array([*curves[label].values()]), seconds[best]) for label in sending]
     rate = min(rates, default=math.inf)
-    return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
+    bounded = (method.label for method in methods if method.label in seconds and method.starts_below(target))
+    rivals = tuple(label for label in bounded if label != best)
+    return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None, rivals)
 
 
 def measure_one_site(method: Method, alone: OneSiteTimes, targets: Column, kind: CurveKind) -> dict[int, Column]:

@@ -41,7 +41,9 @@ def list_winners(comparison: Comparison, with_one_site: bool = True) -> list[Fas
 def name_choice(comparison: Comparison, label: str) -> str:
     """Return a method, or one site alone, as part of a sentence."""
     alone = comparison.one_site
-    return f"{quote_label(alone.method)} on one site alone" if alone and label == alone.label else quote_label(label)
+    if alone is None or label != alone.label:
+        return quote_label(label)
+    return "one site alone" if alone.rivals else f"{quote_label(alone.method)} on one site alone"
 
 
 def name_winner(comparison: Comparison, fastest: FastestRange) -> str:

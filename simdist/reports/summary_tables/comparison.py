@@ -31,7 +31,7 @@ from simdist.reports.summary_tables.base import (
 )
 from simdist.reports.summary_tables.privacy import add_epsilon_column
 from simdist.storage.grouping import format_hyperparameters
-from simdist.storage.labels import join_labels, quote_label, rate_label
+from simdist.storage.labels import join_labels, rate_label
 from simdist.storage.tuning_file import TuningRecord
 
 Row = list[Cell | str]
@@ -45,7 +45,7 @@ def describe_one_site(comparison: Comparison) -> str:
     cell = geomean_cell(mean_interval([math.log(alone.seconds)]), TIME_SCALES)
     seconds = mark_upper_bound(comparison, alone.label, cell).text
     rates = comparison.timings.common
-    name = quote_label(alone.method)
+    name = join_labels([alone.method, *alone.rivals], "or", 3)
     text = f"{name} on one site alone reaches the target in {seconds}, so distributing {_describe_gain(comparison)}"
     missed = [label for label, seeds in comparison.log_times.items() if any(x[0] == math.inf for x in seeds.values())]
     if missed and alone.pays_from != rates[0]:

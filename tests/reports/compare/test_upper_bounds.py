@@ -3,6 +3,7 @@
 import json
 import math
 import re
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import simdist
 from simdist.reports.compare.answer import find_answer
 from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.one_site import OneSiteTimes
 from simdist.reports.compare.time_to_target import measure_time_to_target
 from simdist.reports.figures.bandwidth_figures import draw_speedup, draw_time_vs_bandwidth
 from simdist.reports.page.headline import format_headline_table, state_conclusion
@@ -81,6 +83,14 @@ def test_every_output_marks_the_bound(write_pair):
     [legend] = draw_time_vs_bandwidth(comparison).figure.legends
     assert [text.get_text() for text in legend.texts] == ["AdamW: at most", "Dion"]
     assert draw_speedup(comparison).figure is None
+
+
+def test_one_site_names_every_method_that_may_be_fastest_there(write_pair):
+    seconds = np.arange(1.0, 201)
+    alone = {"AdamW": OneSiteTimes(4, 2 * seconds), "Dion": OneSiteTimes(4, seconds)}
+    comparison = replace(compare([write_pair(50, 2)], TARGET), alone=alone)
+    assert comparison.upper_bounds == ["AdamW", "Dion or AdamW, one site alone"]
+    assert build_report_data(comparison)["one_site"]["at_most"] == pytest.approx(80)
 
 
 def test_the_ratio_of_two_bounds_is_not_measured(write_pair):
