@@ -7,20 +7,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from simdist.api.reporting import report_at_size, report_folders
 from simdist.api.results import Run, Study, describe_request
 from simdist.api.training import normalize_grid
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.reports.figures.print_width import parse_figure_width
-from simdist.reports.page.html_report import write_report
 from simdist.reports.page.report_folder import choose_report_folder, lock_report_folder
 from simdist.reports.simulation.report_runs import prepare_report_runs
-from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.storage.run_reader import find_runs
-from simdist.studies.comparison import build_comparison
 from simdist.studies.planned_answer import find_study_plan
 
 
@@ -98,14 +96,10 @@ def report(
     if (not (model or study_plan) and (tokens is not None or trust)) or (model is not None and retime):
         raise InputError(f"got model={model!r}; expected tokens and trust only with a model, and retime only without")
     if (real_size := study_plan or model) is not None:
-        from simdist.reports.page.real_size_report import choose_real_size_folder, write_real_size_report
-        from simdist.studies.real_size import compare_folders_at_size
-
         layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
         trusted = trust or (isinstance(runs, Study) and all(run._trusted for run in runs))
-        planned = compare_folders_at_size(folders, real_size, settings or {}, layout, tokens, target, by, trusted)
-        folder = choose_real_size_folder(folders, None if out is None else Path(out), planned.model)
-        return write_real_size_report(planned, folder, inches)
+        plan = {"settings": settings or {}, "layout": layout, "tokens": tokens, "target": target, "by": by}
+        return report_at_size(folders, out, inches, real_size, **plan, trusted=trusted)
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
     networks = normalize_grid(retime or {}, "retime")
     if settings and not placement:
@@ -120,9 +114,7 @@ def report(
             folders = prepare_report_runs(folders, out, placement, settings or {}, networks, print_notice)
         elif isinstance(runs, Run | Study):
             request = describe_request([runs] if isinstance(runs, Run) else runs)
-        comparison = build_comparison(folders, target, by, **request, explained=True)
-        folder = choose_report_folder(folders, None if out is None else Path(out))
-        return write_report(comparison, folder, tabulate_method_utilization(comparison, settings or {}), inches)
+        return report_folders(folders, out, settings or {}, inches, target=target, by=by, **request)
 
 
 def _run_folders(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:

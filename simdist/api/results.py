@@ -295,9 +295,13 @@ class Study(Sequence[Run]):
 
     def report(self, out: str | Path | None = None, *, target: float | str | None = None) -> Path:
         """Write the HTML report of these runs, and return its path. :func:`simdist.report` has more options."""
-        from simdist.api.loading import report
+        from simdist.api.reporting import report_at_size, report_folders
+        from simdist.studies.planned_answer import find_study_plan
 
-        return report(self, out, target=target)
+        if planned := find_study_plan(self.folders):
+            plan = {"settings": {}, "layout": SiteLayout(), "tokens": None, "target": target, "by": None}
+            return report_at_size(self.folders, out, None, planned, **plan, trusted=all(run._trusted for run in self))
+        return report_folders(self.folders, out, {}, None, target=target, **describe_request(self))
 
     def at_size(
         self,

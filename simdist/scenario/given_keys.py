@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel
-
-if TYPE_CHECKING:
-    from simdist.scenario.scenario import Scenario
 
 
 @dataclass(frozen=True)
@@ -19,17 +16,17 @@ class GivenKeys:
     keys: frozenset[str] | None = field(default=None, compare=False)
 
 
-def list_given_keys(scenario: Scenario) -> frozenset[str]:
+def list_given_keys(scenario: BaseModel) -> frozenset[str]:
     """Return the dotted keys that were given to a scenario's constructors, in its file or as overrides."""
     keys = getattr(scenario, "_given", GivenKeys()).keys  # an older pickle has none
     return _list_keys(scenario) if keys is None else keys
 
 
-def record_given_keys(changed: Scenario, original: Scenario, changes: Mapping[str, Any]) -> None:
-    """Record the keys of the new scenario ``changed``, which is ``original`` with ``changes``."""
+def add_given_keys(original: BaseModel, changes: Mapping[str, Any]) -> GivenKeys:
+    """Return the keys of the scenario ``original`` with the overrides ``changes``."""
     replaced = tuple(f"{key.removesuffix('.name')}." for key in changes)
     kept = (key for key in list_given_keys(original) if not key.startswith(replaced))
-    changed._given = GivenKeys(_list_keys(changes).union(kept))
+    return GivenKeys(_list_keys(changes).union(kept))
 
 
 def _list_keys(value: Any, key: str = "") -> frozenset[str]:

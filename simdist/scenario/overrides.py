@@ -29,7 +29,7 @@ from simdist.files.yaml_io import parse_yaml
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.route_latency import ONE_WAY, count_latencies, separate_hosts
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
-from simdist.scenario.given_keys import record_given_keys
+from simdist.scenario.given_keys import add_given_keys
 from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions, get_server_rate
 from simdist.scenario.validation_errors import validate_settings
@@ -181,7 +181,7 @@ def override[S: Scenario | Conditions](scenario: S, changes: Mapping[str, Any]) 
     if "steps" not in changes and has_default_steps(scenario):
         changed = mark_default_steps(changed)
     if not isinstance(changed, Conditions):
-        record_given_keys(changed, cast("Scenario", scenario), given)
+        changed._given = add_given_keys(scenario, given)
     return keep_attached_config(scenario, changed)
 
 

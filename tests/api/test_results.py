@@ -107,7 +107,7 @@ def test_a_report_is_on_the_runs_that_trained(
     study: simdist.Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[Any] = []
-    monkeypatch.setattr("simdist.api.loading.write_report", lambda *given: written.append(given) or tmp_path)
+    monkeypatch.setattr("simdist.api.reporting.write_report", lambda *given: written.append(given) or tmp_path)
     study[:2].retime(bandwidth="1Mbit/s").report(tmp_path / "report", target=5.0)
     [(comparison, folder, used, _)] = written
     assert [run.path for run in comparison.runs] == study[:2].folders

@@ -238,7 +238,10 @@ def measure_overshoot(steps: StepColumns, targets: Any, kind: CurveKind) -> Colu
     [0.693..., 0.0]
     """
     rows, losses = loss_curve(steps, kind)
-    return np.asarray(math.log(rows[0] + 1) * (losses[0] < targets) if len(rows) else np.zeros_like(targets))
+    if not len(rows):
+        return np.zeros(np.shape(targets))
+    # Costs are interpolated between steps, so even that of the first step is a bound.
+    return np.asarray(math.log(max(rows[0] + 1, 2)) * (losses[0] < targets))
 
 
 def read_paid_seconds(steps: StepColumns, kind: CurveKind) -> Column:

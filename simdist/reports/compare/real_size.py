@@ -391,6 +391,7 @@ class RealSizeComparison:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the comparison as JSON data, in seconds and bit/s. A value that is only a bound is None."""
+        bound = {"seconds": None, "at_most": self.answer.seconds}
         return {
             "model": self.model,
             "parameters": self.parameters,
@@ -398,7 +399,7 @@ class RealSizeComparison:
             "tokens": self.tokens,
             "experiment": dict(self.setup),
             "conclusion": self.conclusion,
-            "answer": self.answer.to_dict(),
+            "answer": self.answer.to_dict() | (bound if self.get_multiplier(self.answer.fastest).bound else {}),
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
             "changed_methods": self.changed_methods,

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 import simdist
-from simdist.api import loading
+from simdist.api import reporting
 from simdist.commands import report_command
 from simdist.commands.cli import app
 from simdist.errors import InputError, RunError
@@ -95,7 +95,7 @@ def test_requested_settings_replace_the_stored_ones_in_every_table(tmp_path):
 def test_set_changes_the_conclusion(tmp_path, monkeypatch, caller):
     plan_run(tmp_path, "AdamW")
     built = []
-    monkeypatch.setattr(loading, "write_report", lambda comparison, *_: built.append(comparison))
+    monkeypatch.setattr(reporting, "write_report", lambda comparison, *_: built.append(comparison))
     monkeypatch.setattr(report_command, "write_report", lambda comparison, *_: built.append(comparison) or tmp_path)
     if caller == "python":
         settings = {"network.latency": "70ms"}
