@@ -12,6 +12,7 @@ from simdist.files.folder_format import dump_settings
 from simdist.reports.compare.carried_over import TrainingScale
 from simdist.reports.compare.interpolation import interpolate_seconds
 from simdist.reports.compare.real_size import BAND_NOTE, RealSizeComparison
+from simdist.reports.compare.verdict import Bound
 from simdist.reports.figures.fastest_ranges import get_range_color
 from simdist.reports.figures.print_width import drawing_for_width, fit_to_width
 from simdist.reports.figures.real_size import assign_choice_styles, plot_real_size
@@ -27,7 +28,7 @@ from simdist.reports.summary_tables.base import (
     format_column,
     format_short,
 )
-from simdist.settings.units import SECONDS_PER_DAY, format_count
+from simdist.settings.units import SECONDS_PER_DAY, format_count, format_digits
 from simdist.storage.labels import rate_label
 
 FIGURE = "time_vs_bandwidth"
@@ -76,14 +77,16 @@ def build_answer_table(comparison: RealSizeComparison) -> Table:
     for label, lead in answer.leads.items():
         multiplier = comparison.get_multiplier(label)
         days = lead.factor * answer.seconds / SECONDS_PER_DAY
-        sign = ">" * (lead.high is None)
-        interval = f" ({lead.low:#.3g}–{lead.high:#.3g})" if lead.high and lead.low < lead.high else ""
-        text = "–" if label == answer.fastest else f"{sign}{lead.factor:#.3g}×{interval}"
-        cells = Cell(sign + format_short(days), days), Cell(text, lead.factor, lead.low, lead.high)
-        rows.append([label, Cell(multiplier.text, multiplier.shown), *cells])
-    title = (
-        f"At {rate_label(comparison.bandwidth)}: token multipliers, days, and the lead of the fastest (95% interval)"
-    )
+        bound: Bound = "≥" if lead.high is None else "≤" if multiplier.bound else ""
+        high = lead.high or lead.low
+        interval = f" ({format_digits(lead.low)}–{format_digits(high)})" if lead.low < high else ""
+        factor = Cell(f"{format_digits(lead.factor)}×{interval}", lead.factor, lead.low, lead.high)
+        tokens = Cell(multiplier.text, None if multiplier.bound else multiplier.value)
+        rows.append([label, tokens, Cell(format_short(days), days).mark_bound(bound)])
+        rows[-1].append(Cell("–") if label == answer.fastest else factor.mark_bound(lead.bound))
+    assert comparison.race.uncertainty is not None
+    name = comparison.race.uncertainty.name
+    title = f"At {rate_label(comparison.bandwidth)}: token multipliers, days, and the lead of the fastest ({name})"
     return Table("answer", title, ["method", "tokens", "days", "lead"], rows)
 
 
