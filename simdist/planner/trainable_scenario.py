@@ -23,7 +23,8 @@ def describe_training(planned: Scenario, global_batch: int, tokens: float) -> di
     """
     cycle = planned.schedule.cycle
     steps = cycle * math.ceil(tokens / global_batch / cycle)
-    data = planned.to_dict() | {"steps": steps}
+    data = planned.to_dict()
+    data["steps"] = steps
     if planned.lr_schedule == LearningRate():
         schedule = {"warmup": int(_WARMUP_FRACTION * steps), "shape": "linear", "decay_fraction": _DECAY_FRACTION}
         data["lr_schedule"] = data["lr_schedule"] | schedule

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
 from pydantic import BaseModel
@@ -45,7 +45,7 @@ def _list_tuned(settings: Any, prefix: str) -> Iterator[tuple[str, float, Tuned]
     for name, field in type(settings).model_fields.items():
         key = f"{prefix}.{name}"
         value = getattr(settings, name)
-        annotations = [(key, value, field.metadata)]
+        annotations: list[tuple[str, Any, Sequence[object]]] = [(key, value, field.metadata)]
         if isinstance(value, tuple):
             items = enumerate(zip(value, get_args(field.annotation), strict=False))
             annotations = [(f"{key}.{index}", item, get_args(annotation)) for index, (item, annotation) in items]
