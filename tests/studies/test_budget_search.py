@@ -229,6 +229,8 @@ def test_budgets_that_share_a_simulation_have_the_times_of_their_own(tmp_path, c
         ends = simulator.simulate(run, link)["simulated_seconds"]
         for budget in run.budgets:
             assert ends[budget.scenario["steps"] - 1] == RunSimulator().simulate(budget, link)["simulated_seconds"][-1]
+    computed = [simulator.simulate(one, {"compute.scale": 2})["compute_seconds"] for one in (run, run.budgets[-1])]
+    assert computed[0].tolist() == computed[1].tolist() != run.steps["compute_seconds"].tolist()
     is_shared = simulator.count_work([run]) == simulator.count_work(run.budgets[-1:])
     assert is_shared == ("schedule" not in changes)
 

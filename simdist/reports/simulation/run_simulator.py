@@ -28,6 +28,7 @@ from simdist.scenario.timing_config import Conditions
 from simdist.storage.repetition import get_repetition
 from simdist.storage.run_reader import Retiming, Run, StepColumns
 from simdist.storage.schemas import Column
+from simdist.storage.step_columns import STEP_TIME_COLUMNS
 from simdist.storage.taken_buckets import replace_buckets
 from simdist.timing.overlap.bucket_choice import ExchangeKind, classify_exchange
 from simdist.timing.overlap.bucket_stages import crosses_replicas
@@ -112,11 +113,13 @@ class RunSimulator:
     def simulate(self, run: Run, changes: Mapping[str, Any]) -> StepColumns:
         """Return a run's columns with the times under the overrides ``changes``."""
         if run.budgets:
+            tables = [self.simulate(source, changes) for source in self._list_sources(run)]
             ends = [
-                self.simulate(source, changes)["simulated_seconds"][: len(budget.steps["step"])]
-                for budget, source in zip(run.budgets, self._list_sources(run), strict=True)
+                steps["simulated_seconds"][: len(budget.steps["step"])]
+                for budget, steps in zip(run.budgets, tables, strict=True)
             ]
-            return {**run.steps, "simulated_seconds": merge_totals(ends), **time_exchange(run, changes)}
+            columns = {name: tables[-1][name] for name in STEP_TIME_COLUMNS if name in tables[-1]}
+            return {**run.steps, **columns, "simulated_seconds": merge_totals(ends), **time_exchange(run, changes)}
         columns, sample, *_ = self._simulate(run, changes)
         if self._estimates and sample is not None:
             bias = self._measure_bias(run, changes.get("network.bandwidth"))
