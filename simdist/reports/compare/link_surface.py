@@ -5,7 +5,8 @@ Time is thus the maximum of a few planes, whose diagonal bends a rectangular gri
 
 A tangent plane is added wherever the maximum is too low. For a convex time, the error is largest at a corner of the
 cell in which one plane is the highest, so simulating those corners bounds it everywhere. Contention or a change of
-algorithm can break convexity. The cells are therefore checked inside too, and a region that fails is halved.
+algorithm can break convexity. The cells are therefore checked inside too, and a plane that is too high is lowered.
+Only if that fails is a region halved, because a time can jump at a border, and so fall on a worse link.
 
 The least of several convex times is not convex. Each is fitted by itself, and the lowest patch on a link counts.
 """
@@ -40,6 +41,8 @@ _STEP = 1e-3
 _SHORT_LATENCY = 1e-5
 #: The relative distance within which a rounded link still lies on a border.
 _BORDER = 1e-4
+#: The relative error of solving for a plane through close links.
+_ROUNDING = 1e-7
 
 #: (bandwidth in bit/s, one-way latency in seconds)
 Link: TypeAlias = "tuple[float, float]"
@@ -55,12 +58,17 @@ class Patch(NamedTuple):
     """A convex region of links, in which each of several times is the maximum of its planes.
 
     Attributes:
-        borders: planes that are not negative within the region: [borders, 3].
+        borders: planes that are not negative within the region: [borders, 3]. Four of a rectangle come first.
         planes: [planes, 3, times]. They are NaN if the times are unknown in the region.
     """
 
     borders: Column
     planes: Column
+
+    @property
+    def latencies(self) -> Span:
+        """The least and the greatest latency of the fitted rectangle."""
+        return -float(self.borders[2, 0]), float(self.borders[3, 0])
 
     def evaluate(self, terms: Column) -> Column:
         """Return the times on links: [..., times]."""
@@ -148,18 +156,29 @@ class _Fitter:
         return patch
 
     def _fit_convex(self, borders: Column) -> Patch | None:
-        """Return tangent planes that agree with every simulation in a region, or None if one of them is too high."""
-        planes: list[Column] = []
-        link: Link | None = self._list_known(borders)[0]
-        while link is not None:
-            planes.append(self._find_tangent(link))
-            patch = Patch(borders, np.array(planes))
+        """Return planes that agree with every simulation in a region, or None if its times are too far from convex."""
+        touched = self._list_known(borders)[:1]
+        while len(touched) <= _MAX_PLANES:
+            tangents = [*map(self._find_tangent, touched)]
             known = self._list_known(borders)
-            if len(planes) > _MAX_PLANES or any(self._compare(patch, one).max() > 0 for one in known):
-                return None
+            planes = [self._lower_tangent(*pair, known) for pair in zip(tangents, touched, strict=True)]
+            patch = Patch(borders, np.array(planes))
             checks = chain(known, self._list_checks(patch))
-            link = next((one for one in checks if self._compare(patch, one).any()), None)
-        return patch
+            if (link := next((one for one in checks if self._compare(patch, one).any()), None)) is None:
+                return patch
+            if link in touched:
+                break
+            touched.append(link)
+        return None
+
+    def _lower_tangent(self, tangent: Column, link: Link, known: Sequence[Link]) -> Column:
+        """Return a tangent or, if a ripple has tilted it, the highest rising plane below the ``known`` times."""
+        terms = build_terms(*np.array(known).T)
+        times = np.array([*map(self._measure, known)])
+        if (tangent[1:, 0] >= 0).all() and (terms @ tangent <= (1 + _TOLERANCE) * times).all():
+            return tangent
+        plane = _fit_below(terms * self._scale / times[:, :1], times / times[:, :1], known.index(link))
+        return plane * self._scale[:, None]
 
     def _list_checks(self, patch: Patch) -> Iterator[Link]:
         """Yield the corners of each plane's cell, then the cells' centers, and perhaps the middles of their edges."""
@@ -226,6 +245,26 @@ def _fit_minimax(terms: Column, times: Column) -> Column:
         if errors.max() < _TOLERANCE:
             break
         weights *= np.sqrt(errors / errors.max())
+    return np.asarray(plane)
+
+
+def _fit_below(terms: Column, times: Column, index: int) -> Column:
+    """Return the plane without negative slopes that is highest at one point and below the first time at all others.
+
+    This is the dual simplex method. The three constraints that fix the first time's plane also fix the others'.
+    """
+    rows = np.vstack([terms, -np.eye(3)[1:]])
+    limits = np.vstack([times, np.zeros((2, times.shape[1]))])
+    basis = [index, len(terms), len(terms) + 1]
+    for _ in range(len(rows)):
+        inverse = np.linalg.pinv(rows[basis])
+        plane = inverse @ limits[basis]
+        excess = rows @ plane[:, 0] - limits[:, 0]
+        if excess.max() < _ROUNDING:
+            break
+        weights, changes = rows[[index, excess.argmax()]] @ inverse
+        ratios = np.divide(weights, changes, out=np.full(3, np.inf), where=changes > _ROUNDING * abs(changes).max())
+        basis[ratios.argmin()] = int(excess.argmax())
     return np.asarray(plane)
 
 

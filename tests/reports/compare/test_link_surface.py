@@ -38,6 +38,21 @@ def test_a_mildly_concave_time_is_known_on_every_link():
     assert errors.max() < ACCURACY
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_ripples_that_tilt_the_tangents_leave_one_patch_that_never_falls(seed):
+    draw = np.random.default_rng(seed)
+    chains = draw.uniform(size=(4, 3)) ** 3 * [1, 1e9, 300]
+
+    def seconds(rate, latency):
+        ripple = 0.001 * np.sin(20 * np.log(rate) + 20 * np.log(latency + 1e-5))
+        return (build_terms(rate, latency) @ chains.T).max(axis=-1) * (1 + ripple)
+
+    [patch] = fit_patches(lambda *link: np.array([1, 2]) * seconds(*link), (1e5, 1e12), (0.0, 1.0), 300)
+    assert patch.planes[:, 1:].min() > -1e-6
+    links = 10 ** draw.uniform([5, -6], [12, 0], (500, 2)).T
+    assert patch.evaluate(build_terms(*links)) == pytest.approx(np.outer(seconds(*links), [1, 2]), rel=ACCURACY)
+
+
 def test_links_near_a_jump_have_no_time_instead_of_a_wrong_one():
     errors, simulations = measure_errors(lambda rate, latency: 1 + 1e9 / rate + np.where(rate < 1e9, 300, 50) * latency)
     assert np.nanmax(errors) < ACCURACY
