@@ -21,7 +21,6 @@ from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
 from simdist.planner.one_site_run import is_exact
-from simdist.planner.ranking import trace_step_seconds
 from simdist.planner.retiming import find_one_way_latency, find_slow_link
 from simdist.planner.reversals import find_tf32_reversal
 from simdist.planner.setup_text import (
@@ -34,7 +33,7 @@ from simdist.planner.setup_text import (
 )
 from simdist.planner.site_selection import plan_method_alone
 from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
-from simdist.planner.step_surface import fit_step_surface
+from simdist.planner.step_surface import fit_step_surface, refine_step_seconds
 from simdist.planner.trainable_scenario import describe_training
 from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
 from simdist.reports.compare.multiplier_band import TokenMultiplier
@@ -120,7 +119,7 @@ def compare_plans(
         if not estimate.memory.fits():
             left_out[label] = f"it needs {format_size(estimate.memory.reserved())} of memory per GPU"
             return
-        curve = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario), bandwidth)
+        curve = refine_step_seconds(estimate, simulators.get_shared(estimate.scenario), bandwidth)
         if connections := estimate.scenario.network.parallel_connections:  # they may matter only on other links
             settings[CONNECTIONS_KEY] = connections
         sizes = estimate.bottleneck_bytes_per_step or 0.0, estimate.memory.reserved()

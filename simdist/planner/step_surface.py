@@ -8,7 +8,10 @@ from statistics import fmean
 import numpy as np
 
 from simdist.planner.core import RunEstimate
-from simdist.planner.retiming import change_network
+from simdist.planner.ranking import trace_step_seconds
+from simdist.planner.recording_cache import load_or_compute
+from simdist.planner.retiming import change_network, retime_step, scale_slow_links
+from simdist.reports.compare.interpolation import TimeCurve, refine_curve
 from simdist.reports.compare.link_map import LATENCIES, RATES
 from simdist.reports.compare.link_surface import Patch
 from simdist.reports.simulation.link_fit import MAX_SIMULATIONS, fit_links
@@ -17,6 +20,20 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.storage.schemas import Column
 from simdist.timing.overlap.bucket_choice import BUCKETS_KEY, classify_exchange
+from simdist.timing.shared_results import SharedResults
+
+
+def refine_step_seconds(estimate: RunEstimate, shared: SharedResults, rate: float) -> TimeCurve:
+    """Return :func:`trace_step_seconds`, with further bandwidths where the curve bends."""
+    scenario = estimate.scenario
+
+    def simulate(other: float) -> float:
+        return retime_step(estimate, scale_slow_links(scenario, other / rate), shared)
+
+    def refine() -> TimeCurve:
+        return refine_curve(trace_step_seconds(estimate, shared, rate), simulate)
+
+    return load_or_compute(dict[float, float], scenario, ("refined curve", rate), refine)
 
 
 def fit_step_surface(estimate: RunEstimate) -> list[Patch]:

@@ -16,11 +16,13 @@ from simdist.commands import sweep_preview
 from simdist.planner import one_site_run
 from simdist.planner.cache_entries import caching_recordings
 from simdist.reports.compare.break_evens import find_break_evens
+from simdist.reports.compare.interpolation import interpolate_seconds
 from simdist.reports.compare.link_surface import ACCURACY, build_terms, interpolate_times
 from simdist.reports.compare.loss_metrics import round_target_up
 from simdist.reports.compare.race import Race
 from simdist.reports.compare.second_size import find_second_size
 from simdist.reports.compare.target_stops import choose_target_stops
+from simdist.reports.compare.verdict import RESOLUTION
 from simdist.reports.figures.two_sizes import draw_two_sizes
 from simdist.reports.page import html_report
 from simdist.reports.page.explorer_data import build_link_data, build_size_data
@@ -105,10 +107,11 @@ def test_each_target_has_the_times_of_report_with_a_model(folder, comparison, mo
     for line, method in zip([line for line in lines if line is not alone], data["links"]["methods"], strict=True):
         curve = expected.time_curves[line["name"]]
         assert dict(line["points"]) == pytest.approx(curve, rel=1e-4)
-        assert method["steps"][at] * expected.choices[line["name"]].step_seconds[1e10] == pytest.approx(curve[1e10])
+        assert dict(method["step"]) == pytest.approx(expected.choices[line["name"]].step_seconds)
     assert dict(alone["points"]) == pytest.approx(expected.time_curves[alone["name"]])
     assert find_second_size(stops[0]) is None  # only Orth-Dion reaches that loss
-    assert f"AdamW's, which has no time to {stops[0].target.goal}" in data["stops"][0]["obstacle"]
+    first, *_, last = (stop.target.text for stop, own in zip(stops, data["stops"], strict=True) if own["lines"])
+    assert data["stops"][0]["obstacle"].endswith(f"to {stops[0].target.goal}. Choose a target from {first} to {last}.")
     assert comparison.at_size.list_fastest() in " ".join(state_conclusion(comparison).split())
 
 
@@ -122,6 +125,16 @@ def test_step_times_on_other_links_are_those_of_their_plans(folder, comparison, 
         step, compute = interpolate_times(patches, build_terms(np.array([*curve]), latency), [0, 1]).T
         assert step == pytest.approx([*curve.values()], rel=ACCURACY)
         assert compute[0] < 0.1 * step[0]
+
+
+@pytest.mark.slow
+def test_step_times_between_the_simulated_bandwidths_are_those_of_their_plans(folder, comparison, monkeypatch):
+    # A plan for this link has exact times halfway between the report's.
+    other = plan_at_size(folder, monkeypatch, link="17.8Gbit/s,2ms")
+    rates = other.rates[:-1]
+    for label, choice in comparison.at_size.choices.items():
+        expected = [other.choices[label].step_seconds[rate] for rate in rates]
+        assert interpolate_seconds(choice.step_seconds, rates) == pytest.approx(expected, rel=2 * RESOLUTION)
 
 
 def test_the_figure_draws_both_sizes(comparison):
@@ -256,7 +269,12 @@ def test_the_page_switches_between_the_sizes(folder, comparison, page, tmp_path,
     far = {label: curve[1e9] for label, curve in expected.time_curves.items()}
     assert read_times() == pytest.approx(far, rel=ACCURACY)
     assert re.search(f"as scaled from validation loss {loss:.4g} at a latency of 40 ms", page.inner_text("#conclusion"))
-    page.get_by_role("slider", name="Target loss").fill("0")
+    test_browser.check_drawn_links(page, comparison.at_size.latency, (1e8, 1e12))
+    for key in ("Home", "End"):
+        page.get_by_role("slider", name="Target loss").press(key)
+        assert read_times()
+    page.goto(f"{address}#target={list_stops(comparison)[0].target.text}")
+    page.locator("#answer", has_text="Choose a target from").wait_for()
     assert not read_times()
     assert "AdamW's, which has no time to" in page.inner_text("#answer") in page.inner_text("#conclusion")
 

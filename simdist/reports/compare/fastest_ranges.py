@@ -68,6 +68,7 @@ class FastestRange:
         start, end: the crossovers at ``low`` and ``high``, if another winner follows there after a brief tie.
         regret: the most that any of several ``labels`` can cost in the range, as the logarithm of a ratio.
         undecided: the methods that miss the target, but whose whole runs are too short to rule them out.
+        is_joined: whether some of ``labels`` tie in only a part of the range, because it stands for several.
     """
 
     low: float
@@ -78,6 +79,7 @@ class FastestRange:
     end: Crossover | None = None
     regret: float = 0.0
     undecided: tuple[str, ...] = ()
+    is_joined: bool = False
 
     @property
     def is_tie(self) -> bool:
@@ -99,7 +101,7 @@ class FastestRange:
         if self.low == self.high:
             return rate_label(self.low)
         low = self.start.text.partition(" (")[0] if self.start else rate_label(self.low)
-        return f"{low} to {self.end_text}"
+        return f"{low} to {self.end_text}" + " (some in part)" * self.is_joined
 
     @property
     def tie_cost(self) -> str:

@@ -7,17 +7,23 @@ of the lines on either side.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
 import numpy as np
 
+from simdist.reports.compare.verdict import RESOLUTION
 from simdist.runs.replay.bandwidth_curve import follow_line
 from simdist.storage.schemas import Column
 
 #: bandwidth in bit/s -> simulated seconds
 TimeCurve: TypeAlias = Mapping[float, float]
+#: The most bandwidths that are added to a curve.
+MAX_ADDED_RATES = 16
+#: A curve's error is evaluated at so many bandwidths per decade.
+_RATES_PER_DECADE = 250
 
 
 def interpolate_seconds(curve: TimeCurve, rates: Sequence[float] | Column) -> Column:
@@ -62,8 +68,31 @@ def bound_seconds_below(curve: TimeCurve, rates: Sequence[float] | Column) -> Co
     from_right = seconds[right] + slopes[right + 1] * (x - knots[right])
     between = np.interp(x, knots, seconds)
     # Where the points are not convex, as under a trace, their disagreement stands for the error.
-    bound = between - np.abs(between - np.maximum(from_left, from_right)) * ~np.isin(x, knots)
+    bound = between - np.minimum(abs(between - from_left), abs(between - from_right)) * ~np.isin(x, knots)
     return np.asarray(np.maximum(bound, np.minimum(seconds[right - 1], seconds[right])))
+
+
+def refine_curve(curve: TimeCurve, simulate: Callable[[float], float]) -> dict[float, float]:
+    """Return an ascending curve with further points, between which no error is large enough to decide a winner.
+
+    Each is simulated where the curve is furthest above its lower bound, which is where it may bend. That locates the
+    crossovers with all other such curves, however they are scaled.
+
+    >>> [*refine_curve({1.0: 9.0, 2.0: 4.5, 8.0: 3.0, 16.0: 3.0}, lambda rate: max(3.0, 9 / rate))]
+    [1.0, 2.0, 2.99, 8.0, 16.0]
+    """
+    refined = dict(curve)
+    low = min(curve)
+    high = max(curve)
+    spaced = np.geomspace(low, high, math.ceil(_RATES_PER_DECADE * math.log10(high / low)))
+    rates = np.array([rate for exact in spaced if low < (rate := float(f"{exact:.3g}")) < high])
+    for _ in range(MAX_ADDED_RATES if len(rates) else 0):
+        errors = interpolate_seconds(refined, rates) / bound_seconds_below(refined, rates) - 1
+        if errors.max() < RESOLUTION:
+            break
+        rate = float(rates[errors.argmax()])
+        refined[rate] = simulate(rate)
+    return dict(sorted(refined.items()))
 
 
 def _invert(curve: TimeCurve) -> tuple[Column, Column]:

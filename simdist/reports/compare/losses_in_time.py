@@ -88,7 +88,8 @@ def list_time_limits(comparison: Comparison) -> list[float]:
 
 def measure_losses(comparison: Comparison, method: Method, limit: float, rates: Iterable[float]) -> ReachedLosses:
     """Return a method's losses within ``limit`` seconds at bandwidths between the simulated ones."""
-    timed = comparison.timings.steps
+    simulated = comparison.timings.list_simulated(method)
+    timed = {run: {rate: tables[run] for rate, tables in simulated.items()} for run in method.runs}
     networks = [{run: _interpolate_steps(timed[run], rate) for run in method.runs} for rate in rates]
     return _read_losses(networks, limit, comparison.target.kind)
 

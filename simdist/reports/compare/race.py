@@ -20,8 +20,9 @@ from simdist.storage.schemas import Column
 
 #: A tie of two winners that spans at most this factor is shown as the interval of their crossover, and not as a range.
 MAX_INTERVAL = 3.0
-#: A tie that spans less than this factor joins a neighboring one, as does the narrowest while there are more ranges.
-MIN_TIE = 1.5
+#: A win that spans less than this factor does not interrupt a tie.
+MIN_WIN = 1.5
+#: While there are more ranges, the narrowest tie joins a neighboring one.
 MAX_RANGES = 7
 
 
@@ -142,7 +143,7 @@ class Race:
         return ranges
 
     def _list_stretches(self) -> list[_Stretch]:
-        """Divide the grid where the leaders change, and join ties that are too narrow or too many to list."""
+        """Divide the grid where the leaders change, and join ties that are too many to list."""
         leads = self._ranking.leads
         starts = [0, *(np.flatnonzero((leads[:, 1:] != leads[:, :-1]).any(axis=0)) + 1).tolist(), len(self.grid)]
         stretches = [
@@ -160,12 +161,13 @@ class Race:
         # Near its margin, a lead can decide only around a simulated bandwidth, where no interpolation adds an error.
         for at in reversed(range(1, len(stretches) - 1)):
             before, brief, *after = stretches[at - 1 : at + 2]
-            if after and brief.leaders < before.leaders == after[0].leaders and measure(brief) < MIN_TIE:
+            if after and brief.leaders < before.leaders == after[0].leaders and measure(brief) < MIN_WIN:
                 stretches[at - 1 : at + 2] = [before._replace(last=after[0].last)]
-        while joins := [at for at, pair in enumerate(pairwise(stretches)) if all(one.is_tie for one in pair)]:
-            at = min(joins, key=rate_join)
-            if rate_join(at)[0] >= MIN_TIE and len(stretches) <= MAX_RANGES:
+        while len(stretches) > MAX_RANGES:
+            joins = [at for at, pair in enumerate(pairwise(stretches)) if all(one.is_tie for one in pair)]
+            if not joins:
                 break
+            at = min(joins, key=rate_join)
             one, other = stretches[at : at + 2]
             stretches[at : at + 2] = [_Stretch(one.first, other.last, one.leaders | other.leaders)]
         return stretches
@@ -184,9 +186,9 @@ class Race:
             last = min(last + 1, len(self.grid) - 1)
             regret = max(float(ranking.measure_regret(index)[first : last + 1].max()) for index in leaders)
         alone = tuple(label for label in labels if label in self.one_site)
-        return FastestRange(
-            float(self.grid[first]), float(self.grid[last]), labels, alone, None, None, regret, undecided
-        )
+        limits = float(self.grid[first]), float(self.grid[last])
+        is_joined = not ranking.leads[leaders, points].all()
+        return FastestRange(*limits, labels, alone, None, None, regret, undecided, is_joined)
 
     def list_doubts(self) -> Iterator[tuple[float, set[str]]]:
         """Yield bandwidths at which a simulation could change the verdict, with the choices to simulate.

@@ -146,6 +146,11 @@ class RealSizeComparison:
         choice = min(self.choices.values(), key=lambda one: (one.is_one_site, one.global_batch))
         return f"{format_count(choice.global_batch)} {self.unit} per step"
 
+    @property
+    def rates(self) -> list[float]:
+        """The ascending bandwidths that all choices have. Each has further ones where its curve bends."""
+        return sorted(set.intersection(*({*choice.step_seconds} for choice in self.choices.values())))
+
     def scale_times(self, label: str, multiplier: float) -> dict[float, float]:
         """Return a choice's seconds by bandwidth, if it needs ``multiplier`` times the baseline's tokens."""
         choice = self.choices[label]
@@ -177,8 +182,7 @@ class RealSizeComparison:
         readings = {method: _read_multiplier(one) for method, one in self.multipliers.items()}
         sources = {label: choice.method for label, choice in self.choices.items()}
         uncertainty = measure_uncertainty(readings).add_borrowers(sources)
-        rates = [*next(iter(self.choices.values())).step_seconds]
-        return Race(rates, curves, uncertainty, bounds, [*self._select(curves, is_one_site=True)])
+        return Race(self.rates, curves, uncertainty, bounds, [*self._select(curves, is_one_site=True)])
 
     @cached_property
     def answer(self) -> Answer:

@@ -29,7 +29,7 @@ class Timings:
         steps: run -> bandwidth in bit/s -> ``steps.parquet`` columns. Runs whose links have individual rates are
             omitted.
         common: the bandwidths available for every run, ascending.
-        probes: like ``steps``, for bandwidths that were simulated only to locate a crossover. Tables omit them.
+        probes: like ``steps``, for bandwidths that were simulated only to refine the curves. Tables omit them.
         own: run -> columns at its own bandwidth or link rates, which are compared if no bandwidth is common.
     """
 
@@ -46,6 +46,14 @@ class Timings:
     def at_bandwidth(self, rate: float) -> dict[Run, StepColumns]:
         """Return every run's per-step metrics at a bandwidth at which all runs were simulated."""
         return {run: by_rate[rate] for run, by_rate in self.steps.items()}
+
+    def list_simulated(self, method: Method) -> dict[float, dict[Run, StepColumns]]:
+        """Return the columns of a method's runs at the common bandwidths and at its probes, ascending."""
+        probed = self.probes.get(method.runs[0], {})
+        return {
+            rate: {run: (self.probes if rate in probed else self.steps)[run][rate] for run in method.runs}
+            for rate in sorted({*self.common, *probed})
+        }
 
     def probe_log_seconds(self, method: Method, targets: Column, kind: CurveKind) -> dict[float, Column]:
         """Return probed bandwidth -> a method's log seconds to the target losses: [seeds, targets]."""

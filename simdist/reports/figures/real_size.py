@@ -56,7 +56,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     """Draw the days to the baseline's loss against bandwidth (log-log), and shade where what is fastest."""
     figure, [axes] = new_figure(4.5)
     styles = assign_choice_styles(comparison)
-    rates = [*next(iter(comparison.choices.values())).step_seconds]
+    rates = comparison.rates
     dense = np.union1d(np.geomspace(rates[0], rates[-1], LINE_POINTS), rates)
     entries: list[tuple[Artist, str]] = []
     lines = []

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from operator import itemgetter
+from statistics import fmean
 from typing import Any
 
 import numpy as np
 
 from simdist.reports.compare.break_evens import choose_reference_method
-from simdist.reports.compare.comparison import Comparison
+from simdist.reports.compare.comparison import OWN_RATE, Comparison
 from simdist.reports.compare.comparison_data import OWN_NETWORK
 from simdist.reports.compare.confidence_intervals import mean_over_seeds
-from simdist.reports.compare.link_map import DRAWN_LATENCIES, LATENCIES, RATES
+from simdist.reports.compare.interpolation import TimeCurve
+from simdist.reports.compare.link_map import DRAWN_LATENCIES, LATENCIES, RATES, find_smooth_latencies
 from simdist.reports.compare.link_surface import ACCURACY, Patch
 from simdist.reports.compare.loss_metrics import UNSENT_SECONDS, LossKind, loss_curve, read_paid_seconds
 from simdist.reports.compare.losses_in_time import (
@@ -29,8 +32,9 @@ from simdist.reports.compare.losses_in_time import (
 from simdist.reports.compare.methods import Method
 from simdist.reports.compare.missed_targets import find_near_misses
 from simdist.reports.compare.one_site import name_one_site
-from simdist.reports.compare.race import MAX_INTERVAL, MAX_RANGES, MIN_TIE, Race
+from simdist.reports.compare.race import MAX_INTERVAL, MAX_RANGES, MIN_WIN, Race
 from simdist.reports.compare.second_size import find_second_size
+from simdist.reports.compare.timings import mean_step_seconds
 from simdist.reports.compare.token_multipliers import choose_reference, get_baseline
 from simdist.reports.compare.traffic import accumulate_slow_link_bytes
 from simdist.reports.compare.uncertainty import decide_losses
@@ -40,6 +44,7 @@ from simdist.reports.figures.loss import loss_limits, mean_loss_curve
 from simdist.reports.figures.style import LineStyle, assign_styles, loss_label
 from simdist.reports.page.headline import build_loss_cells
 from simdist.reports.page.step_timeline import summarize_trace
+from simdist.settings.units import parse_time
 from simdist.storage.labels import quote_label, rate_label
 from simdist.storage.run_reader import Run, StepColumns
 from simdist.storage.schemas import Column
@@ -64,7 +69,7 @@ def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
         "rates": comparison.timings.common,
         "styles": {label: _describe_style(one) for label, one in styles.items()},
         "baseline": (comparison.baseline or comparison.shown[0]).label,
-        "ranges": {"resolution": RESOLUTION, "maxInterval": MAX_INTERVAL, "minTie": MIN_TIE, "most": MAX_RANGES},
+        "ranges": {"resolution": RESOLUTION, "maxInterval": MAX_INTERVAL, "minWin": MIN_WIN, "most": MAX_RANGES},
         "curves": _curves(comparison, styles, limits),
         "limits": _describe_limits(comparison, limits) if limits else None,
         "steps": [{"name": label, **_step_breakdown(run, comparison)} for label, run in comparison.first_runs.items()],
@@ -83,18 +88,27 @@ def _describe_uncertainty(names: Sequence[str], half_widths: Column) -> dict[str
 
 
 def build_alternative_data(comparison: Comparison, losses: Sequence[float]) -> list[dict[str, Any]]:
-    """Return JSON data for each alternative that was simulated: its ``name``, its ``curves`` and its ``stops``.
+    """Return JSON data for each alternative that was simulated: its ``name``, ``latency``, ``curves`` and ``stops``.
 
     At other targets than the report's, the page uses the uncertainties of the stated assumptions, which hardly differ.
     """
     styles = assign_styles(comparison)
+    links = comparison.link_map
+
+    def find_latency(changes: Mapping[str, Any]) -> float | None:
+        if links is None or links.route_links is None:
+            return None
+        setting = changes.get("network.latency")
+        return links.latency if setting is None else links.route_links * parse_time(setting)
+
     return [
         {
             "name": name,
+            "latency": find_latency(changes),
             "curves": _curves(other, styles, _list_limits(comparison)),
             "stops": [describe_stop(one, has_uncertainty=one is other) for one in other.vary_target(losses)] or None,
         }
-        for name, _, other, _ in comparison.alternatives
+        for name, changes, other, _ in comparison.alternatives
         if other
     ]
 
@@ -105,10 +119,14 @@ def build_link_data(comparison: Comparison, losses: Sequence[float]) -> dict[str
         return None
     rates = comparison.timings.common
     own = comparison.shown_runs[0].bandwidth
+
+    def time_step(method: Method) -> TimeCurve:
+        networks = comparison.timings.list_simulated(method).items()
+        return {rate: fmean(mean_step_seconds(*pair) for pair in tables.items()) for rate, tables in networks}
+
     methods = [
         {
-            "name": method.label,
-            "parts": [[*map(_describe_patch, patches)] for patches in times.parts],
+            **_describe_fit(method.label, time_step(method), times.parts, links.latency),
             "targets": [*map(times.targets.get, losses)],
             "curve": times.curve,
             "paid": times.paid,
@@ -134,20 +152,12 @@ def build_size_data(comparisons: Sequence[Comparison]) -> dict[str, Any] | None:
     if first.at_size is None or first.link_map is None:
         return None
     plans = first.at_size
-    by_target = [*map(find_second_size, comparisons)]
-    rates = [*next(iter(plans.choices.values())).step_seconds]
-
-    def describe_method(label: str) -> dict[str, Any]:
-        multipliers = [own and own.get_multiplier(label) for own in by_target]
-        steps = plans.tokens / plans.choices[label].global_batch
-        return {
-            "name": label,
-            "parts": [[*map(_describe_patch, plans.surfaces[label])]],
-            "steps": [one and one.shown * steps for one in multipliers],
-        }
-
+    rates = plans.rates
     links = {
-        "methods": [*map(describe_method, plans.surfaces)],
+        "methods": [
+            _describe_fit(label, plans.choices[label].step_seconds, [patches], plans.latency)
+            for label, patches in plans.surfaces.items()
+        ],
         "start": [plans.bandwidth, plans.latency],
         "rates": RATES,
         "latencies": LATENCIES,
@@ -155,17 +165,19 @@ def build_size_data(comparisons: Sequence[Comparison]) -> dict[str, Any] | None:
         "drawnLatencies": DRAWN_LATENCIES,
         "accuracy": ACCURACY,
     }
-    return {"name": plans.model, "links": links, "rates": rates, "stops": [*map(_describe_planned_stop, comparisons)]}
+    planned = [one.target.text for one in comparisons if find_second_size(one)]
+    stops = [_describe_planned_stop(one, planned) for one in comparisons]
+    return {"name": plans.model, "links": links, "rates": rates, "stops": stops}
 
 
-def _describe_planned_stop(comparison: Comparison) -> dict[str, Any]:
-    """Return the plans' race with the token multipliers of the comparison's target, or the reason why it has none."""
+def _describe_planned_stop(comparison: Comparison, planned: Sequence[str]) -> dict[str, Any]:
+    """Return the plans' race with the token multipliers of the comparison's target, or else the targets ``planned``."""
     if (plans := find_second_size(comparison)) is None:
         baseline = quote_label(get_baseline(comparison).label)
-        obstacle = (
-            f"A plan counts tokens as multiples of {baseline}'s, which has no time to {comparison.target.goal}. "
-            "Choose a target that it reaches."
-        )
+        obstacle = f"A plan counts tokens as multiples of {baseline}'s, which has no time to {comparison.target.goal}."
+        if planned:
+            span = f"a target from {planned[0]} to {planned[-1]}" if planned[1:] else f"the target {planned[0]}"
+            obstacle += f" Choose {span}."
         return {"goal": "", "obstacle": obstacle, "lines": [], "uncertainty": _describe_uncertainty([], np.zeros(0))}
     race = plans.race
     labels = [label for label in (*race.curves, *race.bounds) if label in (*plans.surfaces, *race.one_site)]
@@ -188,8 +200,21 @@ def _describe_planned_stop(comparison: Comparison) -> dict[str, Any]:
 def _describe_line(race: Race, label: str, cost: Mapping[str, Any]) -> dict[str, Any]:
     """Return a choice's times or their lower bound, if it has either, and the ``cost`` that its table shows."""
     curve = race.curves.get(label) or race.bounds.get(label)
-    points = curve and [(rate, float(f"{seconds:.8g}")) for rate, seconds in curve.items()]
-    return {"name": label, "points": points, "isMissed": label not in race.curves, "cost": cost}
+    return {"name": label, "points": curve and _list_points(curve), "isMissed": label not in race.curves, "cost": cost}
+
+
+def _list_points(curve: TimeCurve) -> list[tuple[float, float]]:
+    return [(rate, float(f"{seconds:.8g}")) for rate, seconds in curve.items()]
+
+
+def _describe_fit(label: str, step: TimeCurve, parts: Sequence[Sequence[Patch]], latency: float) -> dict[str, Any]:
+    """Return a method's simulated ``step`` times at a latency, and the patches that extend its times to other links."""
+    return {
+        "name": label,
+        "step": _list_points(step),
+        "parts": [[*map(_describe_patch, patches)] for patches in parts],
+        "smooth": find_smooth_latencies(chain(*parts), latency),
+    }
 
 
 def _describe_patch(patch: Patch) -> dict[str, Any]:
@@ -284,7 +309,8 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle], limits: Seq
             best[rows] = np.fmin.accumulate(losses)
             return best
 
-        times = [[*map(_to_json, sample_times(method, tables, kind))] for _, tables in networks]
+        simulated = comparison.timings.list_simulated(method) or {OWN_RATE: comparison.timings.own}
+        times = [[*map(_to_json, sample_times(method, tables, kind))] for tables in simulated.values()]
         return {
             "name": method.label,
             **_describe_style(styles[method.label]),
@@ -293,6 +319,7 @@ def _curves(comparison: Comparison, styles: Mapping[str, LineStyle], limits: Seq
             "steps": _to_json(steps[keep]),
             "bytes": sample(own, "sent_bytes_total"),
             "slowLinkBytes": sample(own, "slow_link_bytes") if comparison.data.uses_slow_links else None,
+            "rates": [*simulated],
             "seconds": [own[0] for own in times],
             "paid": [own[1] for own in times] if times[0][1:] else None,
             "best": _to_json(_sample_curve(method, own, kind, find_best)),

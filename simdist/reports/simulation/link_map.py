@@ -30,7 +30,7 @@ _DRAWN_FACTOR = 30
 #: The most operations over all methods and links, as :meth:`RunSimulator.count_work` counts them: about 15 s.
 MAX_WORK = 1_600_000
 #: The simulations that a convex time may need.
-_MIN_SIMULATIONS = 40
+MIN_SIMULATIONS = 40
 #: The most kinds of steps that are fitted separately.
 _MAX_KINDS = 4
 
@@ -65,7 +65,7 @@ class _LinkMapper:
         fits = {method: len(masks) * len(variants) for method, (masks, variants) in self._splits.items()}
         work = sum(times * simulator.count_work(method.runs) for method, times in fits.items())
         #: The work beyond every fit's least. Most times are regular, which leaves it to those that are not.
-        self._spare_work = MAX_WORK - _MIN_SIMULATIONS * work
+        self._spare_work = MAX_WORK - MIN_SIMULATIONS * work
         if self._spare_work < 0:
             raise InputError("these runs are too large to simulate on many links")
         [self._latency] = own
@@ -147,9 +147,9 @@ class _LinkMapper:
         simulate = cache(partial(self._simulate, method, losses, masks, changes))
         settings = self._simulator.read_settings(method.runs[0])
         work = self._simulator.count_work(method.runs)
-        limit = min(MAX_SIMULATIONS, _MIN_SIMULATIONS + max(0, self._spare_work) // work)
+        limit = min(MAX_SIMULATIONS, MIN_SIMULATIONS + max(0, self._spare_work) // work)
         patches = fit_links(simulate, settings.network, settings.workers, self._rates, self._latencies, limit)
-        self._spare_work -= work * max(0, simulate.cache_info().misses - _MIN_SIMULATIONS)
+        self._spare_work -= work * max(0, simulate.cache_info().misses - MIN_SIMULATIONS)
         return patches
 
     def _simulate(

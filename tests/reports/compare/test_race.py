@@ -80,12 +80,15 @@ def test_every_range_agrees_with_the_verdicts_within_it(seed):
     assert all(before.high == after.low for before, after in pairwise(ranges))
     assert len(ranges) <= MAX_RANGES or not any(one.is_tie and other.is_tie for one, other in pairwise(ranges))
     ranking = race.rank(race.grid)
+    if np.diff(ranking.leads).any(axis=0).sum() < MAX_RANGES:
+        assert not any(one.is_joined for one in ranges)
     for fastest in ranges:
         low = fastest.start.high if fastest.start else fastest.low
         high = fastest.end.low if fastest.end else fastest.high
         for at in np.flatnonzero((low < race.grid) & (race.grid < high)):
             verdict = ranking.at(at)
             assert {*verdict.leaders} <= {*fastest.labels}
+            assert {*verdict.leaders} == {*fastest.labels} or fastest.span.endswith(" (some in part)")
             assert verdict.is_tie == fastest.is_tie
             assert verdict.regret <= fastest.regret + 1e-12 or not fastest.is_tie
 

@@ -142,7 +142,9 @@ def test_a_map_of_links_scales_the_bound_of_a_miss_with_its_step_time():
     def build_times(plane):
         """Return the times of a method that takes ten steps to a loss of 1."""
         planes = np.outer(plane, [1, 1, 10])[None]
-        return MethodTimes([[Patch(np.zeros((1, 3)), planes)]], {1.0: [2]}, [], [])
+        return MethodTimes(
+            [[Patch(np.array([[1, 0, 0], [1, 0, 0], [0, 0, 1], [1, 0, -1]]), planes)]], {1.0: [2]}, [], []
+        )
 
     methods = {"reaches": build_times([2.0, 0.0, 0.0]), "misses": build_times([0.0, 1.0, 10.0])}
     links = LinkMap(methods, *[(0.0, 0.0)] * 4, latency=0.1, route_links=1, note="")

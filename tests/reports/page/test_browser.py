@@ -88,6 +88,7 @@ def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
     check_step_breakdown(page)
     check_tables(page)
     check_layout(page)
+    check_focus(page)
 
 
 @pytest.mark.slow
@@ -177,6 +178,38 @@ def read_crossovers(page):
     return [html.unescape(one["text"]) for one in notes if one.get("name") == "crossover"]
 
 
+def enter_link(page, rate, latency):
+    """Type a link, and return the table's values by method."""
+    for label, text in (("Your bandwidth", rate), ("One-way latency", latency)):
+        if (field := page.get_by_label(label)).input_value() != text:  # each entry draws all charts
+            field.fill(text)
+    read = "rows => rows.map(row => [row.dataset.name, [...row.cells].slice(1).map(cell => +cell.dataset.value)])"
+    return dict(page.locator("#link tbody tr").evaluate_all(read))
+
+
+def check_drawn_links(page, own, rates):
+    """No worse link is faster, and no range or crossover depends on the typed bandwidth.
+
+    The links cross the report's ``own`` latency and the lower of its ``rates``, where the simulated times end.
+    """
+    draw = random.Random(0)
+    bandwidths = [10 ** draw.uniform(*np.log10(rates)), rates[0], 0.999 * rates[0]]
+    latencies = [own, 1.001 * own, own * 10 ** draw.uniform(0.1, 2)]
+    times = {}
+    for latency in latencies:
+        shown = set()
+        for rate in bandwidths:
+            for name, (seconds, _, *shares) in enter_link(page, f"{rate / 1e6}", f"{1e3 * latency}").items():
+                times.setdefault(name, []).append(seconds)
+                assert sum(shares) == 100 or "one site" in name
+            shown.add((page.inner_text("#conclusion"), *read_crossovers(page)))
+        assert len(shown) == 1
+    for name, seconds in times.items():
+        logs = np.log(seconds).reshape(len(latencies), -1)
+        assert min(np.diff(logs, axis=0).min(), np.diff(logs, axis=1).min()) > -1e-7, name
+        assert (logs[1] - logs[0]).max() < 0.0011, name
+
+
 def check_pair(page, comparison):
     """A crossover has one value: in the chart of all methods, in that of the pair, and in the pair's sentence."""
     [crossover] = comparison.race.select([DION, "AdamW"]).crossovers
@@ -224,6 +257,7 @@ def check_targets(page, comparison):
         for rate, winner in zip((1e7, 1e8, 1e10), winners, strict=True):
             page.get_by_label("Your bandwidth").fill(f"{rate / 1e6}")
             assert page.inner_text("#answer b") == winner
+            assert f"The final loss of {winner.removesuffix(' on one site alone')} is" in page.inner_text("#answer")
             check_agreement(page, expected, rate)
     page.click("#sliders button")
     assert page.inner_text("#conclusion") == start
@@ -368,6 +402,16 @@ def check_layout(page):
             chart.locator(f".main-svg[width='{chart.bounding_box()['width']:g}']").first.wait_for()
         assert page.evaluate("findLayoutFaults()") == [], width
     assert page.locator(".wide, pre").evaluate_all("all => all.every(box => box.scrollWidth <= box.clientWidth + 1)")
+
+
+def check_focus(page):
+    """What gets the focus is never under the sticky bar, however many lines that takes."""
+    is_hidden = "bar => document.activeElement.getBoundingClientRect().top < bar.getBoundingClientRect().bottom"
+    page.set_viewport_size({"width": 360, "height": 640})
+    page.locator("#curves button").last.focus()
+    for _ in range(12):
+        page.keyboard.press("Shift+Tab")
+        assert not page.locator("#controls").evaluate(is_hidden)
 
 
 def read_conclusion(page):

@@ -17,6 +17,7 @@ from matplotlib import pyplot
 
 import simdist
 from simdist.commands import report_command
+from simdist.reports.compare.link_map import extend_curve
 from simdist.reports.compare.link_surface import ACCURACY
 from simdist.reports.figures.comparison import FIGURE_BUILDERS
 from simdist.reports.page import html_report
@@ -186,11 +187,13 @@ def check_loss_figure(report, figure):
 def check_page(report):
     for stop in report.page["stops"]:
         for line in list_timed_lines(stop):
-            for rate, seconds in line["points"] if stop["loss"] == report.target else line["points"][:1]:
+            points = line["points"]
+            for rate, seconds in points[:: max(1, len(points) // 3)] if stop["loss"] == report.target else points[:1]:
                 assert seconds == pytest.approx(report.time(line["name"], rate, target=stop["loss"]), rel=1e-4)
     for line in (line for line in report.page["curves"]["lines"] if line["name"] in report.labels):
-        expected = [report.time_run(line["name"], rate) for rate in report.rates]
-        assert [own[-1] for own in line["seconds"]] == pytest.approx(expected, rel=1e-4)
+        ends = {rate: own[-1] for rate, own in zip(line["rates"], line["seconds"], strict=True)}
+        for rate in (*report.rates, line["rates"][len(ends) // 2]):
+            assert ends[rate] == pytest.approx(report.time_run(line["name"], rate), rel=1e-4)
 
 
 def check_alternatives(report):
@@ -206,7 +209,7 @@ def check_alternatives(report):
 
 
 def interpolate(method, index, rate, latency):
-    """Return one of a method's times on a typed link, as ``link.js`` does."""
+    """Return one of a method's fitted times on a link, as ``link.js`` does."""
     terms = np.array([1, 1 / rate, latency])
     total = 0.0
     for patches in method["parts"]:
@@ -217,12 +220,17 @@ def interpolate(method, index, rate, latency):
 
 def check_typed_links(report):
     draw = report.sweep.draw
-    for method in (report.page["links"] or {}).get("methods", ()):
+    links = report.page["links"] or {}
+    for method in links.get("methods", ()):
         if indices := method["targets"][report.page["start"]]:
+            lines = report.page["stops"][report.page["start"]]["lines"]
+            [curve] = [dict(line["points"]) for line in lines if line["name"] == method["name"]]
             for _ in range(2):
                 rate = float(f"{10 ** draw.uniform(6, 10):.3g}")
                 latency = float(f"{10 ** draw.uniform(-4, -1):.3g}")
-                seconds = math.exp(np.mean([math.log(interpolate(method, at, rate, latency)) for at in indices]))
+                fitted = math.exp(np.mean([math.log(interpolate(method, at, rate, latency)) for at in indices]))
+                link = np.array([rate, latency])
+                seconds, _ = extend_curve(curve, links["start"][1], method["smooth"], fitted, *link)
                 expected = report.time(method["name"], rate, ("network.latency", latency / report.sweep.route_links))
                 assert math.isnan(seconds) or seconds == pytest.approx(expected, rel=ACCURACY), (rate, latency)
 

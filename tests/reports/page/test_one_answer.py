@@ -158,7 +158,7 @@ def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch)
         low, high = one["interval"]
         assert not low or simulate(one["below"], low) < simulate(one["above"], low)
         assert not high or simulate(one["below"], high) > simulate(one["above"], high)
-        assert simulate(one["below"], one["bandwidth"]) == pytest.approx(simulate(one["above"], one["bandwidth"]), 0.03)
+        assert simulate(one["below"], one["bandwidth"]) == pytest.approx(simulate(one["above"], one["bandwidth"]), 0.01)
 
 
 def read_latex(paths, grid, capsys):

@@ -12,9 +12,11 @@ import simdist
 from simdist.commands import report_command
 from simdist.commands.report_command import _print_summary
 from simdist.reports.compare.budgets import find_best_losses
+from simdist.reports.compare.interpolation import interpolate_seconds
+from simdist.reports.compare.link_map import rank_links
 from simdist.reports.compare.link_surface import ACCURACY
 from simdist.reports.compare.target_stops import choose_target_stops
-from simdist.reports.compare.verdict import decide
+from simdist.reports.compare.verdict import RESOLUTION
 from simdist.reports.figures.link_map import draw_best_by_link
 from simdist.reports.page import html_report
 from simdist.reports.page.headline import build_conclusion
@@ -29,6 +31,7 @@ from tests.reports.page.planned_runs import plan_run, retime_to_target
 from tests.schedules.test_invariants import configure
 
 page = test_browser.page
+enter_link = test_browser.enter_link
 TARGET = 1.5
 GRID = {"network.bandwidth": [1e6, 1e8, 1e10]}
 SETTINGS = {
@@ -78,6 +81,14 @@ def test_interpolated_times_match_retimings(runs, comparison):
         for label, times in comparison.link_map.methods.items():
             expected = retime(runs[label], rate, latency)
             assert times.interpolate(TARGET, rate, latency) == pytest.approx(expected, rel=ACCURACY)
+
+
+def test_curves_match_retimings_between_their_bandwidths_at_any_target(runs, comparison):
+    curves = next(comparison.vary_target([2.0])).time_curves
+    for rate, _ in draw_links(1, 2):
+        for label, curve in curves.items():
+            expected = retime(runs[label], rate, 4e-4, ["auto"], 2.0)
+            assert interpolate_seconds(curve, [rate])[0] == pytest.approx(expected, rel=RESOLUTION)
 
 
 @pytest.mark.parametrize("name", ["AdamW", "Orth-Dion"])
@@ -177,10 +188,11 @@ def test_a_schedule_that_depends_on_timing_gets_no_map(tmp_path):
 def test_the_start_of_the_tcp_window_is_interpolated_on_both_sides(tmp_path):
     settings = {"network.wan_window": "1kB", "network.latency": "1ms"}
     run = plan_run(tmp_path, "AdamW", **settings)
-    times = add_link_map(build_comparison([tmp_path], TARGET)).link_map.methods["AdamW"]
-    for rate, latency in [(1e9, 4.7e-4), (1e9, 5e-4), *draw_links(2, 6)]:
-        expected = retime_to_target(run, TARGET, rate, {"network.latency": latency})
-        assert times.interpolate(TARGET, rate, latency) == pytest.approx(expected, rel=ACCURACY)
+    mapped = add_link_map(build_comparison([tmp_path], TARGET))
+    for rate, latency in np.array([(1e9, 4.7e-4), (1e9, 5e-4), *draw_links(2, 6)]):
+        expected = retime_to_target(run, TARGET, rate, {"network.latency": float(latency)})
+        ranking = rank_links(mapped.race.select(["AdamW"]), mapped.link_map, TARGET, rate, latency)
+        assert math.exp(ranking.values[0]) == pytest.approx(expected, rel=ACCURACY)
 
 
 def test_the_figure_shades_each_winner_where_it_wins(comparison):
@@ -191,14 +203,6 @@ def test_the_figure_shades_each_winner_where_it_wins(comparison):
         for label, times in comparison.link_map.methods.items():
             seconds[label] = times.interpolate(TARGET, *text.get_position())
         assert text.get_text() == min(seconds, key=seconds.get)
-
-
-def enter_link(page, rate, latency):
-    """Type a link, and return the table's values by method."""
-    page.get_by_label("Your bandwidth").fill(rate)
-    page.get_by_label("One-way latency").fill(latency)
-    read = "rows => rows.map(row => [row.dataset.name, [...row.cells].slice(1).map(cell => +cell.dataset.value)])"
-    return dict(page.locator("#link tbody tr").evaluate_all(read))
 
 
 @pytest.mark.slow
@@ -212,10 +216,13 @@ def test_the_page_answers_for_a_typed_link(runs, comparison, page, tmp_path, mon
             for label, own in runs.items():
                 assert table[label][0] == pytest.approx(retime(own, rate, latency, target=target), rel=ACCURACY)
             first = min(table, key=table.get)
-            uncertainty = next(comparison.vary_target([target])).uncertainty
-            verdict = decide({one: math.log(table[one][0]) for one in table}, uncertainty, resolution=ACCURACY).at()
+            race = next(comparison.vary_target([target])).race
+            ranking = rank_links(race, comparison.link_map, target, np.array([rate]), np.array([latency]))
+            assert [table[name][0] for name in ranking.names] == pytest.approx(np.exp(ranking.values[:, 0]), rel=1e-4)
+            verdict = ranking.at(0)
             assert page.inner_text("#answer b").startswith(first.replace(", one site", " on one site"))
             assert page.inner_text("#answer b").endswith(" tie") == verdict.is_tie
+    test_browser.check_drawn_links(page, 4e-4, (1e6, 1e10))
     check_step_and_curve(page, runs["AdamW"][0])
     check_charts_follow_the_latency(page, runs)
     check_close_leads(page, comparison)
@@ -229,6 +236,12 @@ def test_the_page_answers_for_a_typed_link(runs, comparison, page, tmp_path, mon
     assert "at 100 Mbit/s and 0.4 ms, with" in page.inner_text("#answer")
     assert "80 ms applies again" in page.inner_text("#setting")
     assert "bandwidth=100Mbit/s&latency=80ms" in page.url
+    page.get_by_label("Assumptions").select_option(label="at 30 ms latency")
+    assert page.get_by_label("One-way latency").input_value() == "30"
+    assert "at 100 Mbit/s, at 30 ms latency:" in page.inner_text("#answer")
+    assert "0.4 ms" not in page.inner_text("#top") + page.text_content("#times summary")
+    page.get_by_label("Assumptions").select_option(index=0)
+    assert page.get_by_label("One-way latency").input_value() == "80"
 
 
 def check_invalid_links(page):

@@ -64,9 +64,9 @@ function shadeRanges(ranges, locate) {
   return { shapes, annotations, top: ranges.length ? STRIP + 14 : 0 };
 }
 
-// plots a race's times or, given the `baseline`'s choice, the speedups over it, and rings the `crossovers`
-function plotTimes(box, race, { goal, isPlanned, crossovers, selected, baseline }, origin) {
-  const { rates } = race, drawn = race.choices.filter(({ isMissed, miss }) => !isMissed || miss);
+// plots a race's times or, given the `baseline`'s choice, the speedups over it, across the bandwidths `shown`, and rings the `crossovers`
+function plotTimes(box, race, { goal, isPlanned, crossovers, selected, shown: rates, baseline }, origin) {
+  const drawn = race.choices.filter(({ isMissed, miss }) => !isMissed || miss);
   const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...drawn.flatMap(choice => rates.map(rate => choice.drawn(rate))).filter(isFinite)));
   const span = Math.log10(rates.at(-1) / rates[0]), dense = spaceByLog([rates[0], rates.at(-1)], 80);
   const evaluate = (choice, x) => x.map(rate => baseline ? baseline.drawn(rate) / choice.drawn(rate) : choice.drawn(rate) / size);
@@ -92,7 +92,7 @@ function plotTimes(box, race, { goal, isPlanned, crossovers, selected, baseline 
   const values = traces.flatMap(trace => trace.y).filter(Boolean), rings = [];
   for (const { rate, low, high, below, above, text } of crossovers) {
     const choice = drawn.find(({ name }) => name === below), color = getColor(choice);
-    const error_x = { color, thickness: 1.2, array: [(high ?? rates.at(-1)) - rate], arrayminus: [rate - (low ?? rates[0])] };
+    const error_x = { color, thickness: 1.2, array: [(high ?? race.rates.at(-1)) - rate], arrayminus: [rate - (low ?? race.rates[0])] };
     traces.push({ uid: `ring${rings.length}`, x: [rate], y: evaluate(choice, [rate]), mode: "markers", marker: { symbol: "circle-open", size: 13, color, line: { width: 2 } }, error_x, hoverinfo: "skip", showlegend: false });
     if (above !== rings.at(-1)?.above) rings.push({ text: `Faster than ${above} below`, color: "#222" });
     rings.push({ text: `${below}: ${text}`, color, above });

@@ -1,4 +1,4 @@
-// The answer for a link that the reader types. Times are interpolated as in link_map.py; a link is [bit/s, seconds].
+// The answer for a link that the reader types. It mirrors link_map.py; a link is [bit/s, seconds].
 
 const PREFIXES = { k: 1e3, m: 1e6, g: 1e9, t: 1e12 }, DELAYS = { s: 1, ms: 1e-3, us: 1e-6, "µs": 1e-6, "μs": 1e-6 };
 const formatLatency = seconds => `${short(1e3 * seconds)} ms`;
@@ -20,12 +20,15 @@ function parseLatency(text) {
   return number * DELAYS[unit || "ms"];
 }
 
-// returns a function from an index to that time on a link, which gives NaN where it is unknown
-function readTimes({ parts }, [rate, latency]) {
+// returns a function from an index to that fitted time on a link, or NaN; it is read from the patch with the least time `by`
+function readFit({ parts }, [rate, latency]) {
   const weigh = (fixed, bits, waits) => (fixed ?? NaN) + bits / rate + waits * latency;
   const covering = parts.map(patches => patches.filter(({ borders }) => borders.every(border => weigh(...border) >= 0)));
-  const read = (patches, at) => Math.min(...patches.map(({ planes }) => Math.max(...planes.map(([fixed, bits, waits]) => weigh(fixed[at], bits[at], waits[at])))));
-  return at => covering.reduce((sum, patches) => sum + (patches.length ? read(patches, at) : NaN), 0);
+  const read = ({ planes }, at) => Math.max(...planes.map(([fixed, bits, waits]) => weigh(fixed[at], bits[at], waits[at])));
+  return (at, by = at) => covering.reduce((sum, patches) => {
+    const times = patches.map(patch => read(patch, by)), lowest = patches[times.indexOf(Math.min(...times))];
+    return sum + (lowest ? read(lowest, at) : NaN);
+  }, 0);
 }
 
 // the seconds at a bandwidth, given ascending [bandwidth, seconds]; linear in 1 / bandwidth, as in interpolation.py
@@ -40,9 +43,24 @@ function interpolate(points, rate) {
 function boundBelow(points, rate) {
   const above = points.findIndex(([known]) => known >= rate), between = interpolate(points, rate);
   if (above < 1 || points[above][0] === rate) return between;
-  const extend = ([known, seconds], [other, otherSeconds]) => seconds + (otherSeconds - seconds) * (1 / rate - 1 / known) / (1 / other - 1 / known);
-  const fromSlower = extend(points[above - 1], points[above - 2] ?? [Infinity, 0]), fromFaster = extend(points[above], points[above + 1] ?? [Infinity, points[above][1]]);
-  return Math.max(between - Math.abs(between - Math.max(fromSlower, fromFaster)), Math.min(points[above - 1][1], points[above][1]));
+  const miss = ([known, seconds], [other, otherSeconds]) => Math.abs(seconds + (otherSeconds - seconds) * (1 / rate - 1 / known) / (1 / other - 1 / known) - between);
+  const fromSlower = miss(points[above - 1], points[above - 2] ?? [Infinity, 0]), fromFaster = miss(points[above], points[above + 1] ?? [Infinity, points[above][1]]);
+  return Math.max(between - Math.min(fromSlower, fromFaster), Math.min(points[above - 1][1], points[above][1]));
+}
+
+const findFit = (links, name) => links?.methods.find(method => method.name === name);
+
+// The source of every time on the page, as in extend_curve. Returns a function that gives a method's seconds on a link
+// and their lower bound, or NaN, from its simulated `points` and from a `select`ion of its fitted times.
+function readTimes(links, name, [rate, latency]) {
+  const fit = findFit(links, name), own = links?.start[1], read = fit && readFit(fit, [rate, latency]);
+  const delay = !fit || latency === own ? 1 : latency < fit.smooth[0] ? 0 : latency > fit.smooth[1] ? Infinity : latency / own;
+  return (points, select) => {
+    const nearest = Math.min(points.at(-1)[0], Math.max(points[0][0], rate)), simulated = interpolate(points, nearest);
+    const low = Math.min(1, nearest / rate, delay), high = Math.max(1, nearest / rate, delay);
+    const seconds = low === high ? simulated : fit ? Math.min(high * simulated, Math.max(low * simulated, select(read))) : NaN;
+    return [seconds, seconds * boundBelow(points, nearest) / simulated];
+  };
 }
 
 // returns the margin between two named choices, given `halfWidths` by `names`, and the smallest difference that decides
@@ -51,28 +69,21 @@ function readMargins({ names, halfWidths }, resolution, sources = {}) {
   return (one, other) => Math.max(resolution, halfWidths[locate(one)]?.[locate(other)] ?? 0);
 }
 
-// returns a race of a stop's lines, given functions that return a line's seconds and their lower bound by bandwidth
-function buildRace(stop, rates, resolution, readLine) {
+// returns the race of a stop's lines at a latency; its ranges and crossovers are those within `rates`
+function buildRace({ stop, links, rates: simulated }, rates, latency) {
   const choices = stop.lines.map(line => {
-    const [seconds, least = seconds] = line.points ? readLine(line) : [() => Infinity];
-    return { ...line, least, drawn: seconds, seconds: line.isMissed ? () => Infinity : seconds };
+    const { name, points, method, isMissed } = line, fit = findFit(links, name), indices = fit?.targets?.[state.target];
+    // A plan's time, like the bound of a method that misses the target, is a multiple of its step.
+    const select = read => indices ? Math.exp(average(indices.map(at => Math.log(read(at))))) : read(0) * points[0][1] / fit.step[0][1];
+    const time = rate => !points ? [Infinity, Infinity] : method ? [points[0][1], points[0][1]] : readTimes(links, name, [rate, latency])(points, select);
+    const drawn = rate => time(rate)[0];
+    return { ...line, drawn, seconds: isMissed ? () => Infinity : drawn, least: rate => time(rate)[1] };
   });
   const sources = Object.fromEntries(stop.lines.map(({ name, method }) => [name, method]));
-  return { rates, choices, margin: readMargins(stop.uncertainty, resolution, sources) };
-}
-
-// the race at the report's own latency, which Python has simulated at `rates`
-const buildSimulatedRace = (stop, rates) =>
-  buildRace(stop, rates, data.ranges.resolution, ({ points }) => [rate => interpolate(points, rate), rate => boundBelow(points, rate)]);
-
-// the race at any latency; a plan's times are those of a step
-function buildMappedRace(stop, rates, links, latency) {
-  return buildRace(stop, rates, links.accuracy, line => {
-    const method = links.methods.find(({ name }) => name === line.name), steps = method?.steps?.[state.target] ?? 1;
-    if (!method) return [() => line.method ? line.points[0][1] : Infinity];
-    const indices = method.steps ? [0] : method.targets[state.target] ?? method.paid.slice(-1);
-    return [rate => steps * Math.exp(average(indices.map(readTimes(method, [rate, latency])).map(Math.log)))];
-  });
+  // A lead must exceed the error of the fit, which vanishes toward the simulated links.
+  const distance = (one, other) => one === other ? 0 : Math.abs(Math.log(one / other));
+  const blur = rate => !links ? 0 : Math.min(links.accuracy, distance(latency, links.start[1]) + Math.log(Math.max(1, simulated[0] / rate, rate / simulated.at(-1))));
+  return { rates, choices, blur, margin: readMargins(stop.uncertainty, data.ranges.resolution, sources) };
 }
 
 const getColor = choice => choice.method ? "#999999" : data.styles[choice.name].color;
@@ -80,11 +91,11 @@ const getRangeColor = ({ choices }) => choices.length > 1 ? "#ffffff" : getColor
 
 // Transfer is the time that the link's rate adds without any latency, and waiting is the rest.
 function splitStep(links, name, link) {
-  const method = links?.methods.find(one => one.name === name);
-  if (!method) return {};
-  const read = readTimes(method, link), step = read(0), [near, ideal] = [link[0], links.rates[1]].map(own => readTimes(method, [own, 0])(0));
-  const compute = Math.min(100, Math.round(100 * read(1) / step));
-  const transfer = Math.max(0, Math.min(100 - compute, Math.round(100 * (near - ideal) / step))), waiting = 100 - compute - transfer;
+  const fit = findFit(links, name);
+  if (!fit) return {};
+  const [step, near, ideal] = [link, [link[0], 0], [links.rates[1], 0]].map(own => readTimes(links, name, own)(fit.step, read => read(0))[0]);
+  const busy = readFit(fit, link)(1, 0), compute = Math.min(100, Math.round(100 * busy / step));
+  const transfer = Math.max(0, Math.min(100 - compute, Math.round(100 * (near - Math.max(ideal, busy)) / step))), waiting = 100 - compute - transfer;
   return { step, compute, transfer, waiting, isLatency: 100 * (step - near) / step > waiting / 2 };
 }
 
@@ -92,9 +103,9 @@ function explainStep({ order }, links, link) {
   const across = order.find(({ choice }) => !choice.method), { step, compute, transfer, waiting, isLatency } = splitStep(links, across?.name, link);
   if (!step) return "";
   const cause = waiting < 5 ? "" : isLatency ? ", mostly because of the latency" : ", mostly for other links or workers";
-  const rest = isNaN(transfer) ? "" : `, ${transfer}% transfer and ${waiting}% waiting${cause}`;
+  const split = isNaN(transfer) ? "" : `: ${compute}% compute, ${transfer}% transfer and ${waiting}% waiting${cause}`;
   const start = across === order[0] ? "A" : "One site sends nothing over the link. Across the sites, a";
-  return ` ${start} step of ${across.name} takes ${format(SECONDS, step)}: ${compute}% compute${rest}.`;
+  return ` ${start} step of ${across.name} takes ${format(SECONDS, step)}${split}.`;
 }
 
 // returns the nodes of the answer: who wins or ties, in what time, and at what loss
@@ -108,8 +119,9 @@ function stateAnswer({ leaders, undecided, order, regret }, goal, where) {
   }
   const lead = second?.value < Infinity ? `, ${formatFactor(Math.exp(second.value - first.value))} as fast as ${name(second)}` : "";
   const loss = first.choice.cost, best = order.reduce((least, one) => (one.choice.cost.value ?? Infinity) < least.choice.cost.value ? one : least, first).choice;
-  const cost = loss.value === null ? "" : ` Its final loss is ${loss.text}, ${best === first.choice ? "the lowest" : `against ${best.cost.text} for ${best.method ?? best.name}`}.`;
-  return [make("b", {}, name(first)), ` is fastest${where}: ${time(first)} to ${goal}${lead}.`, open, cost];
+  const owner = ({ name, method }) => nameChoice({ name: method ?? name });
+  const cost = loss.value === null ? "" : ` The final loss of ${owner(first.choice)} is ${loss.text}, ${best === first.choice ? "the lowest" : `against ${best.cost.text} for ${owner(best)}`}.`;
+  return [make("b", {}, name(first)), ` is fastest${where}: ${time(first)} to ${goal}${lead}.`, cost, open];
 }
 
 // returns the texts of times in one unit and with equal decimals

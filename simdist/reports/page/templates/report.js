@@ -44,22 +44,21 @@ addEventListener("click", ({ target }) => {
 // adds a bandwidth to ascending ones if it lies beyond them
 const extendRates = (rates, rate) => [...rate < rates[0] ? [rate] : [], ...rates, ...rate > rates.at(-1) ? [rate] : []];
 
-// returns the model, its times on the reader's link, and whether those are the ones that Python has written about
+// returns the model, its race at the reader's latency, and whether that `isMoved` from the one that Python has written about
 function selectScene() {
   const isPlanned = state.size > 0, model = isPlanned ? data.planned : data, alternative = !isPlanned && data.alternatives[state.assumptions - 1];
-  // Other assumptions are simulated only at the report's own bandwidths and latency.
-  const links = alternative ? null : model.links, { rates } = model, stop = (alternative || model).stops?.[state.target];
-  const rate = state.bandwidth ?? rates[0], latency = links ? state.latency : model.links?.start[1];
-  const isMoved = Boolean(links) && Math.abs(latency - links.start[1]) > 1e-9 * latency;
-  const isSimulated = !isMoved && (!(rate > 0) || (rate >= rates[0] && rate <= rates.at(-1)));
-  const scene = { isPlanned, model, alternative, links, rates, rate, latency, isMoved, isSimulated, curves: alternative?.curves ?? data.curves };
+  // Other assumptions are simulated only at the report's own bandwidths, and at one latency.
+  const links = alternative ? null : model.links, { rates } = model, stop = (alternative || model).stops?.[state.target], own = model.links?.start[1];
+  const isMoved = Boolean(links) && Math.abs(state.latency - own) > 1e-9 * own;
+  const rate = state.bandwidth ?? rates[0], latency = alternative ? alternative.latency ?? undefined : isMoved ? state.latency : own;
+  // An assumption that changes the latency names it already.
+  const namesLatency = latency >= 0 && (!alternative || latency === own);
+  const condition = [alternative?.name, namesLatency && `at a latency of ${formatLatency(latency)}`].filter(Boolean).join(", ");
+  const scene = { isPlanned, model, alternative, links, rates, rate, latency, isMoved, namesLatency, condition, curves: alternative?.curves ?? data.curves };
   if (!stop) return scene;
   scene.stop = { ...stop, uncertainty: stop.uncertainty ?? model.stops[state.target].uncertainty };
-  scene.simulated = buildSimulatedRace(scene.stop, rates);
-  if (links && !(isSimulated && rates.length > 1)) {
-    const known = rates.length > 1 ? rates : spaceByLog(links.drawnRates, 6).map(one => +one.toPrecision(2));
-    scene.mapped = buildMappedRace(scene.stop, extendRates(known, rate), links, latency);
-  }
+  const known = rates.length > 1 || !links ? rates : spaceByLog(links.drawnRates, 6).map(one => +one.toPrecision(2));
+  scene.race = buildRace(scene, known, latency);
   return scene;
 }
 
@@ -95,12 +94,21 @@ function addControls(box) {
   if (links) {
     const expected = `Enter a latency of up to ${formatLatency(links.latencies[1])}, such as 40 ms. The page still shows the last valid one.`;
     const input = addField(box, "latency", "One-way latency", "ms", parseLatency, links.latencies, links.start[1], expected);
-    views.push(() => { input.disabled = !scene.links; });
+    views.push(() => {
+      const wasDisabled = input.disabled;
+      input.disabled = !scene.links;
+      if (input.disabled || wasDisabled) controls.get("latency").show(scene.latency);
+    });
   }
-  addSlider(box, "target", `Target ${quantity}`, stops?.map(stop => stop.text) ?? [], data.start ?? 0);
+  const slider = addSlider(box, "target", `Target ${quantity}`, stops?.map(stop => stop.text) ?? [], data.start ?? 0);
   if (stops?.length > 1) {
     const reset = box.appendChild(make("button", { onclick: () => update({ target: data.start }) }, "Reset"));
-    views.push(() => { reset.disabled = state.target === data.start; });
+    views.push(() => {
+      reset.disabled = state.target === data.start;
+      // The slider offers only the targets that have a result, besides the one that is set.
+      const isOffered = (stop, at) => !stop.obstacle || at === state.target, offered = scene.model.stops;
+      Object.assign(slider, { min: offered.findIndex(isOffered), max: offered.findLastIndex(isOffered), value: state.target });
+    });
   }
   addMenu(box, "assumptions", "Assumptions", [stated, ...alternatives.map(({ name }) => name)]);
 }
@@ -116,7 +124,7 @@ function addPair(box) {
   const second = addMenu(box, "with", "with", options, separate), text = box.appendChild(make("p", { "aria-live": "polite" }));
   views.push(() => {
     second.hidden = !state.compare;
-    text.textContent = state.compare ? describePair(selectPair(scene.mapped ?? scene.simulated)) : "";
+    text.textContent = state.compare ? describePair(selectPair(scene.race)) : "";
   });
 }
 
@@ -124,21 +132,20 @@ function addPair(box) {
 
 // shows the conclusion, the results and the caveats that Python has written, and rewrites what the reader's choices change
 function showConclusion() {
-  const { isPlanned, alternative, isSimulated, isMoved, stop, mapped, simulated, links, latency } = scene;
+  const { isPlanned, alternative, isMoved, stop, race, links, rate, rates, latency, namesLatency, condition } = scene;
   const isWritten = alternative && state.target === (data.start ?? 0), read = (kind, at) => [...document.querySelectorAll(`template.${kind}`)[at].content.cloneNode(true).children];
   const parts = isWritten ? read("alternative", state.assumptions - 1) : read("stop", state.target);
   const [conclusion, caveats] = isPlanned ? read("planned", state.target) : [parts[0], parts[2]];
   Object.entries({ conclusion, results: parts[1], caveats }).forEach(([id, part]) => find(id).replaceChildren(part));
   document.documentElement.classList.toggle("at-size", isPlanned);
   if (alternative && !isWritten) {
-    find("conclusion").replaceChildren(...stateRanges(simulated, stop.goal, alternative.name, ""));
-  } else if (mapped && !isSimulated && !stop.obstacle) {
+    find("conclusion").replaceChildren(...stateRanges(race, stop.goal, alternative.name, ""));
+  } else if (race && links && !stop.obstacle && (isMoved || (rates.length < 2 && rate !== rates[0]))) {
     const note = `These times are interpolated to within ${percent(links.accuracy)}, and not tested under other assumptions. The report's own latency is ${formatLatency(links.start[1])}.`;
-    find("conclusion").replaceChildren(...stateRanges(mapped, stop.goal, `at a latency of ${formatLatency(latency)}`, note));
+    find("conclusion").replaceChildren(...stateRanges(race, stop.goal, condition, note));
   }
-  const race = isPlanned ? null : isMoved ? mapped : alternative && !isWritten ? simulated : null;
-  const condition = [race && alternative?.name, latency >= 0 && `at a latency of ${formatLatency(latency)}`].filter(Boolean).join(", ");
-  if (!isPlanned && stop) retimeTable(find("results"), race, condition);
+  if (!isPlanned && isWritten && stop) retimeTable(find("results"), null, namesLatency && `at a latency of ${formatLatency(latency)}`);
+  else if (!isPlanned && stop) retimeTable(find("results"), (isMoved || alternative) && race, condition);
   const times = find("times");
   if (!times || !stop) return;
   // The other detailed tables say that they keep the report's own settings.
@@ -146,7 +153,7 @@ function showConclusion() {
   times.replaceChildren(...statedTimes.cloneNode(true).children);
   if (isPlanned || !(isMoved || alternative || state.target !== data.start)) return;
   times.firstElementChild.textContent = `Simulated time to ${stop.goal}`;
-  retimeTable(times, isMoved ? mapped : simulated, [alternative?.name, latency >= 0 && `at a latency of ${formatLatency(latency)}`].filter(Boolean).join(", "));
+  retimeTable(times, race, condition);
 }
 
 // names the `condition` in the title of a box, and replaces the times in its table by those of a race, if one is given
@@ -164,10 +171,12 @@ function retimeTable(box, race, condition) {
 }
 
 function showAnswer() {
-  const { stop, isSimulated, mapped, simulated, links, rate, rates, latency, alternative, isPlanned, model } = scene;
-  const race = isSimulated ? simulated : mapped, verdict = race && !stop.obstacle && decideAt(race, rate), link = [rate, latency];
-  const where = rate > 0 ? ` at ${latency >= 0 ? describeLink(link) : format(RATES, rate)}${alternative ? `, ${alternative.name}` : ""}` : "";
-  const obstacle = stop.obstacle ?? (race ? `Times change too abruptly${where} to be interpolated. simdist report --link simulates that link.`
+  const { stop, race, links, rate, rates, latency, namesLatency, alternative, isPlanned, model } = scene;
+  // Runs that share no bandwidth have one time each.
+  const own = rate ?? stop.lines.find(({ points }) => points)?.points[0][0];
+  const verdict = !stop.obstacle && decideAt(race, own), link = [rate, latency];
+  const where = rate > 0 ? ` at ${namesLatency ? describeLink(link) : format(RATES, rate)}${alternative ? `, ${alternative.name}` : ""}` : "";
+  const obstacle = stop.obstacle ?? (links ? `Times change too abruptly${where} to be interpolated. simdist report --link simulates that link.`
     : `Other assumptions are simulated only ${rates.length > 1 ? "from" : "at"} ${[...new Set([rates[0], rates.at(-1)])].map(one => format(RATES, one)).join(" to ")}.`);
   const holds = isPlanned && verdict ? ` That holds for ${model.name} if the token multipliers do.` : "";
   find("answer").replaceChildren(...verdict ? [...stateAnswer(verdict, stop.goal, where), holds, verdict.leaders.length ? explainStep(verdict, links, link) : ""] : [obstacle]);
@@ -176,8 +185,8 @@ function showAnswer() {
   table.hidden = !verdict || !(links || rates.length > 1);
   table.classList.toggle("unmapped", !links);
   find("cost").textContent = isPlanned ? "token multiplier" : "final loss";
-  const route = links?.routeLinks ?? 1, own = data.links?.start[1];
-  find("setting").textContent = alternative && data.links && state.latency !== own ? `Other assumptions are simulated only at the report's latency; ${formatLatency(state.latency)} applies again without them.`
+  const route = links?.routeLinks ?? 1;
+  find("setting").textContent = alternative && data.links && state.latency !== data.links.start[1] ? `Other assumptions are simulated at one latency; ${formatLatency(state.latency)} applies again without them.`
     : route !== 1 ? `On this topology, ${formatLatency(latency)} is network.latency=${+(1e3 * latency / route).toPrecision(4)}ms.` : "";
 }
 
@@ -192,7 +201,7 @@ function showRace() {
   addEventListener("resize", draw);  // which labels fit depends on the width
 
   function draw() {
-    const { stop, mapped, simulated, rate, isPlanned } = scene, race = selectPair(mapped ?? simulated);
+    const { stop, links, rate, isPlanned } = scene, race = selectPair(scene.race);
     figure.hidden = race.rates.length < 2 || Boolean(stop.obstacle);
     if (figure.hidden) return;
     const baseline = race.choices.find(({ name, isMissed }) => name === data.baseline && !isMissed);
@@ -200,7 +209,7 @@ function showRace() {
     const isSpeedup = !speedup.hidden && speedup.firstChild.checked;
     title.textContent = `${isSpeedup ? "Speedup" : "Time"} to ${stop.goal}`;
     const crossovers = state.compare ? findRanges(race).crossovers : findBreakEvens(race, stop.reference);
-    plotTimes(chart, race, { goal: stop.goal, isPlanned, crossovers, selected: rate, baseline: isSpeedup && baseline }, describeSource());
+    plotTimes(chart, race, { goal: stop.goal, isPlanned, crossovers, selected: rate, shown: links ? extendRates(race.rates, rate) : race.rates, baseline: isSpeedup && baseline }, describeSource());
   }
 }
 
@@ -210,7 +219,7 @@ function showMap(figure) {
     const { links, stop, rate, latency } = scene, isFirst = !chart.data;
     figure.hidden = !links || Boolean(stop.obstacle);
     if (figure.hidden) return;
-    const raceAt = own => selectPair(buildMappedRace(stop, links.drawnRates, links, own));
+    const raceAt = own => selectPair(buildRace(scene, links.drawnRates, own));
     plotMap(chart, raceAt, links, [rate, latency], origin || [scene.model.name, `to ${stop.goal}`].filter(Boolean).join(" "));
     if (!isFirst) return;
     chart.on("plotly_click", ({ points: [{ pointIndex: [row, column] }] }) => {
@@ -220,11 +229,10 @@ function showMap(figure) {
   });
 }
 
-// returns the seconds of a curve's points on the reader's latency, from the link map's `mapped` or the `simulated` ones
-function readCurveSeconds(line, rate, mapped, simulated) {
-  const { links, latency, isMoved, rates } = scene, method = links?.methods.find(({ name }) => name === line.name);
-  if (method && (isMoved || rate < rates[0] || rate > rates.at(-1))) return method[mapped].map(readTimes(method, [rate, latency]));
-  return rates.length < 2 ? simulated[0] : simulated[0].map((_, at) => interpolate(rates.map((own, network) => [own, simulated[network][at]]), rate));
+// returns the seconds of a curve's points at the reader's latency, from the `simulated` ones and the `kind` of fitted ones
+function readCurveSeconds(line, rate, kind, simulated) {
+  const { links, latency } = scene, read = readTimes(links, line.name, [rate || line.rates[0], latency]), indices = findFit(links, line.name)?.[kind];
+  return simulated[0].map((_, at) => read(line.rates.map((own, network) => [own, simulated[network][at]]), fitted => fitted(indices[at]))[0]);
 }
 
 // the reader's bandwidth, or the closest one for which the curves have times
@@ -359,6 +367,7 @@ document.head.append(make("script", {}, await new Response(new Blob([archive]).s
 document.documentElement.classList.add("live");
 views.push(() => { scene = selectScene(); }, showConclusion);
 addControls(find("sliders"));
+new ResizeObserver(([{ target }]) => document.body.style.setProperty("--bar", `${target.offsetHeight}px`)).observe(find("controls"));
 if (data.stops) {
   find("link").hidden = false;
   views.push(showAnswer);

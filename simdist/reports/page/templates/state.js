@@ -33,6 +33,7 @@ function addSlider(box, key, words, texts, start) {
   const input = make("input", { type: "range", min: 0, max: texts.length - 1, "aria-label": words, oninput: () => update({ [key]: +input.value }) });
   const output = make("output"), show = at => { input.value = at; input.ariaValueText = output.textContent = texts[at]; };
   if (addOptions(key, texts, start, show)) box.append(make("label", { class: "slider" }, words, input, output));
+  return input;
 }
 
 // `complete` adds the changes that follow from a selection
@@ -58,7 +59,7 @@ function addField(box, key, words, symbol, parse, [low, high], start, expected) 
   find("problems").append(message);
   state[key] = start;
   controls.set(key, { parse: check, format: value => count(value) + symbol, show(value) {
-    if (check(input.value) !== value) input.value = count(value);
+    if (check(input.value) !== value) input.value = value >= 0 ? count(value) : "";
     mark(false);
   } });
   return input;

@@ -1,6 +1,6 @@
 // The rule of verdict.py and the ranges of race.py, for the links and pairs that only the page's reader chooses.
-// A race has `rates`, `choices`, and the `margin` between two of them. A choice gives its `seconds` at a bandwidth, which
-// are infinite if it misses the target, and the `least` that they may be.
+// A race has `rates`, `choices`, the `margin` between two of them, and the `blur` of its times at a bandwidth. A choice
+// gives its `seconds` at a bandwidth, which are infinite if it misses the target, and the `least` that they may be.
 
 // returns the entries that none beats, the best first, given each one's `value` and `least`
 function findUnbeaten(entries, margin) {
@@ -9,14 +9,15 @@ function findUnbeaten(entries, margin) {
 }
 
 // returns the verdict at a bandwidth, or null if a time is unknown there
-function decideAt({ choices, margin }, rate) {
+function decideAt(race, rate) {
+  const { choices } = race, blur = race.blur(rate), margin = (one, other) => Math.max(blur, race.margin(one, other));
   const entries = choices.map(choice => ({ choice, name: choice.name, value: Math.log(choice.seconds(rate)), least: Math.log(choice.least(rate)) }));
   if (entries.some(({ value, least }) => isNaN(value) || isNaN(least))) return null;
   const unbeaten = findUnbeaten(entries, margin), timed = entries.filter(({ value }) => value < Infinity);
   const regret = name => Math.max(0, ...timed.filter(rival => rival.name !== name).map(rival => byName[name].value - rival.least + margin(name, rival.name)));
   const byName = Object.fromEntries(entries.map(entry => [entry.name, entry]));
   const leaders = unbeaten.filter(({ value }) => value < Infinity), undecided = unbeaten.filter(({ value }) => value === Infinity);
-  return { rate, byName, leaders, undecided, regret, order: [...entries].sort((one, other) => +(one.value - other.value).toFixed(9) || 0) };
+  return { rate, margin, byName, leaders, undecided, regret, order: [...entries].sort((one, other) => +(one.value - other.value).toFixed(9) || 0) };
 }
 
 const selectChoices = (race, isKept) => ({ ...race, choices: race.choices.filter(isKept) });
@@ -43,13 +44,13 @@ function describeCrossover({ rate, low, high }) {
   return `${format(RATES, rounded)} (${!low ? `${count(high)} or less` : high ? `${count(low)} to ${count(high)}` : `${count(low)} or more`})`;
 }
 
-function findCrossovers({ margin }, points) {
+function findCrossovers(points) {
   return points.slice(1).flatMap((after, at) => {
     const before = points[at], [below, above] = [before, after].map(point => point?.order[0].name);
     if (!before || !after || below === above) return [];
     const [start, end] = [before, after].map(({ byName }) => Math.exp(byName[below].value) - Math.exp(byName[above].value));
     const share = Math.min(1, Math.max(0, start / (start - end))), rate = 1 / ((1 - share) / before.rate + share / after.rate);
-    const beats = (point, one, other) => point && point.byName[other].least - point.byName[one].value > margin(one, other);
+    const beats = (point, one, other) => point && point.byName[other].least - point.byName[one].value > point.margin(one, other);
     const isDecided = point => beats(point, below, above) || beats(point, above, below);
     const first = points.slice(0, at + 1).findLast(isDecided), last = points.slice(at + 1).find(isDecided);
     const found = { rate, below, above, low: beats(first, below, above) ? first.rate : null, high: beats(last, above, below) ? last.rate : null };
@@ -57,7 +58,7 @@ function findCrossovers({ margin }, points) {
   });
 }
 
-// divides the points where the leaders change, and joins ties that are too narrow or too many to list
+// divides the points where the leaders change, and joins ties that are too many to list
 function listStretches(points) {
   const stretches = [], isTie = stretch => stretch?.names.size > 1;
   points.forEach((point, at) => {
@@ -68,30 +69,32 @@ function listStretches(points) {
   for (let at = stretches.length - 2; at > 0; at--) {
     const [before, brief, after] = stretches.slice(at - 1, at + 2), isWithin = (one, other) => [...one.names].every(name => other.names.has(name));
     const interrupts = after && brief.names.size && isWithin(brief, before) && isWithin(before, after) && isWithin(after, before);
-    if (interrupts && points[brief.last].rate / points[brief.first].rate < data.ranges.minTie) stretches.splice(at - 1, 3, { ...before, last: after.last });
+    if (interrupts && points[brief.last].rate / points[brief.first].rate < data.ranges.minWin) stretches.splice(at - 1, 3, { ...before, last: after.last });
   }
-  for (;;) {
+  while (stretches.length > data.ranges.most) {
     const joins = stretches.slice(1).map((other, at) => ({ at, pair: [stretches[at], other] })).filter(({ pair }) => pair.every(isTie)).map(({ at, pair }) => {
       const names = new Set(pair.flatMap(one => [...one.names]));
       return { at, names, width: Math.min(...pair.map(({ first, last }) => points[last].rate / points[first].rate)), changed: 2 * names.size - pair[0].names.size - pair[1].names.size };
     });
     const [join] = joins.sort((one, other) => one.width - other.width || one.changed - other.changed);
-    if (!join || (join.width >= data.ranges.minTie && stretches.length <= data.ranges.most)) return stretches;
+    if (!join) break;
     stretches.splice(join.at, 2, { first: stretches[join.at].first, last: stretches[join.at + 1].last, names: join.names });
   }
+  return stretches;
 }
 
 // returns the `ranges`, each with its `choices` and its largest `lead` or `regret`, and all `crossovers`
 function findRanges(race) {
   if (!race.choices.some(choice => !choice.isMissed)) return { ranges: [], crossovers: [] };
-  const points = listGrid(race.rates).map(rate => decideAt(race, rate)), stretches = listStretches(points), crossovers = findCrossovers(race, points);
+  const points = listGrid(race.rates).map(rate => decideAt(race, rate)), stretches = listStretches(points), crossovers = findCrossovers(points);
   const ranges = stretches.flatMap(({ first, last, names }, at) => {
     if (!names.size) return [];
     const own = points.slice(first, last + 1), mean = ({ name }) => average(own.map(({ byName }) => byName[name].value));
     const choices = race.choices.filter(({ name }) => names.has(name)).sort((one, other) => +(mean(one) - mean(other)).toFixed(9));
     const reach = names.size > 1 ? points.slice(first - (stretches[at - 1]?.names.size === 1), last + 2).filter(Boolean) : own;
     const lead = Math.max(...own.map(({ order: [best, next] }) => Math.exp((next?.value ?? Infinity) - best.value)));
-    return [{ low: reach[0].rate, high: reach.at(-1).rate, choices, lead, regret: Math.max(...reach.flatMap(point => [...names].map(point.regret))) }];
+    const isJoined = own.some(({ leaders }) => leaders.length < names.size);
+    return [{ low: reach[0].rate, high: reach.at(-1).rate, choices, lead, isJoined, regret: Math.max(...reach.flatMap(point => [...names].map(point.regret))) }];
   });
   const hasOnly = (range, ...names) => range?.choices.length === names.length && range.choices.every(({ name }) => names.includes(name));
   for (const end of crossovers) {
@@ -104,7 +107,7 @@ function findRanges(race) {
 }
 
 const describeEnd = ({ end, high }) => end?.text ?? format(RATES, high);
-const describeSpan = range => range.low === range.high ? format(RATES, range.low) : `${range.start?.text.split(" (")[0] ?? format(RATES, range.low)} to ${describeEnd(range)}`;
+const describeSpan = range => range.low === range.high ? format(RATES, range.low) : `${range.start?.text.split(" (")[0] ?? format(RATES, range.low)} to ${describeEnd(range)}${range.isJoined ? " (some in part)" : ""}`;
 
 // returns the crossovers below which methods beat `reference`, the highest first, as in break_evens.py
 function findBreakEvens(race, reference) {
