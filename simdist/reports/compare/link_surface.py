@@ -178,7 +178,7 @@ class _Fitter:
         if (tangent[1:, 0] >= 0).all() and (terms @ tangent <= (1 + _TOLERANCE) * times).all():
             return tangent
         plane = _fit_below(terms * self._scale / times[:, :1], times / times[:, :1], known.index(link))
-        return plane * self._scale[:, None]
+        return np.asarray(plane * self._scale[:, None])
 
     def _list_checks(self, patch: Patch) -> Iterator[Link]:
         """Yield the corners of each plane's cell, then the cells' centers, and perhaps the middles of their edges."""

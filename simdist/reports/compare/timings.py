@@ -47,7 +47,7 @@ class Timings:
         """Return every run's per-step metrics at a bandwidth at which all runs were simulated."""
         return {run: by_rate[rate] for run, by_rate in self.steps.items()}
 
-    def list_simulated(self, method: Method) -> dict[float, dict[Run, StepColumns]]:
+    def list_simulated(self, method: Method) -> dict[float, Mapping[Run, StepColumns]]:
         """Return the columns of a method's runs at the common bandwidths and at its probes, ascending."""
         probed = self.probes.get(method.runs[0], {})
         return {
