@@ -183,6 +183,7 @@ def _describe_planned_stop(comparison: Comparison, planned: Sequence[str]) -> di
     labels = [label for label in (*race.curves, *race.bounds) if label in (*plans.surfaces, *race.one_site)]
     lines = [
         _describe_line(race, label, {"text": plans.get_multiplier(label).text, "value": None})
+        | {"isAtMost": plans.get_multiplier(label).bound == "upper"}
         | ({"method": plans.choices[label].method} if label in race.one_site else {})
         | ({"miss": "not as measured"} if label in race.bounds and label in plans.changed_methods else {})
         for label in labels
@@ -198,9 +199,16 @@ def _describe_planned_stop(comparison: Comparison, planned: Sequence[str]) -> di
 
 
 def _describe_line(race: Race, label: str, cost: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a choice's times or their lower bound, if it has either, and the ``cost`` that its table shows."""
+    """Return a choice's times or their lower bound, if it has either, and the ``cost`` that its table shows.
+
+    Its ratio to the choices ``bounded`` is only a bound.
+    """
     curve = race.curves.get(label) or race.bounds.get(label)
-    return {"name": label, "points": curve and _list_points(curve), "isMissed": label not in race.curves, "cost": cost}
+    is_missed = label not in race.curves
+    rivals = () if is_missed else race.curves
+    bounded = [one for one in rivals if race.uncertainty and race.uncertainty.find_bound(label, one)]
+    points = curve and _list_points(curve)
+    return {"name": label, "points": points, "isMissed": is_missed, "bounded": bounded, "cost": cost}
 
 
 def _list_points(curve: TimeCurve) -> list[tuple[float, float]]:
@@ -261,11 +269,12 @@ def describe_stop(comparison: Comparison, has_uncertainty: bool = True) -> dict[
             line["factor"] = round(float(np.exp(mean_over_seeds(logs).half_width.max())), 4)
         lines.append(line)
     methods = [*comparison.first_runs]
+    upper_bounds = comparison.upper_bounds
     return {
         "text": target.text,
         "goal": target.goal,
         "loss": target.plain_loss,
-        "lines": lines,
+        "lines": [line | {"isAtMost": line["name"] in upper_bounds} for line in lines],
         "reference": choose_reference_method(comparison),
         "uncertainty": _describe_uncertainty(methods, comparison.uncertainty.select(methods))
         if has_uncertainty

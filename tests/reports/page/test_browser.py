@@ -153,6 +153,17 @@ def test_the_page_finds_the_ranges_and_crossovers_that_python_finds(write_run, t
             check_agreement(page, move_target(page, comparison, loss), rate)
 
 
+@pytest.mark.slow
+def test_the_page_shows_an_upper_bound_as_one(write_run, tmp_path, page, monkeypatch):
+    monkeypatch.setattr(html_report, "draw_all", lambda *_: [])
+    write_run("a", retimed=(1e7, 1e10))
+    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, floor=1.1, retimed=(1e7, 1e10))
+    page.goto(write_report(compare([tmp_path], 100.0), tmp_path).as_uri())
+    assert "at most" in page.inner_text("#answer b >> xpath=..").partition(";")[0]
+    assert page.inner_text("#link tbody").count("≤") == 2
+    assert read_crossovers(page) == []
+
+
 def check_agreement(page, comparison, rate):
     """The sentence, the table and the chart show the verdicts of a comparison, or of its plans."""
     race = comparison.race

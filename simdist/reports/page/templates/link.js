@@ -111,13 +111,13 @@ function explainStep({ order }, links, link) {
 // returns the nodes of the answer: who wins or ties, in what time, and at what loss
 function stateAnswer({ leaders, undecided, order, regret }, goal, where) {
   if (!leaders.length) return [`No method reaches ${goal}.`];
-  const [first, second] = order, time = ({ value }) => format(SECONDS, Math.exp(value)), name = ({ choice }) => nameChoice(choice);
+  const [first, second] = order, time = ({ value, choice }) => (choice.isAtMost ? "at most " : "") + format(SECONDS, Math.exp(value)), name = ({ choice }) => nameChoice(choice);
   const open = undecided.length ? ` With more steps, ${listNames(undecided.map(name), "disjunction")} may be faster.` : "";
   if (leaders.length > 1) {
     const cost = describeTieCost(Math.max(...leaders.map(one => regret(one.name))), leaders.length);
     return [make("b", {}, `${listNames(leaders.map(name))} tie`), `${where}: ${listNames(leaders.map(time))} to ${goal}; ${cost}.`, open];
   }
-  const lead = second?.value < Infinity ? `, ${formatFactor(Math.exp(second.value - first.value))} as fast as ${name(second)}` : "";
+  const lead = second?.value < Infinity && !isBound(first, second) ? `, ${formatFactor(Math.exp(second.value - first.value))} as fast as ${name(second)}` : "";
   const loss = first.choice.cost, best = order.reduce((least, one) => (one.choice.cost.value ?? Infinity) < least.choice.cost.value ? one : least, first).choice;
   const owner = ({ name, method }) => nameChoice({ name: method ?? name });
   const cost = loss.value === null ? "" : ` The final loss of ${owner(first.choice)} is ${loss.text}, ${best === first.choice ? "the lowest" : `against ${best.cost.text} for ${owner(best)}`}.`;
@@ -134,9 +134,9 @@ function formatTimes(seconds) {
 function tabulateChoices({ order }, links, link) {
   const seconds = order.map(({ value }) => Math.exp(value)), texts = formatTimes(seconds);
   const cell = (value, text, kind = "") => make("td", { class: kind, "data-value": value }, isNaN(value) ? "–" : text);
-  return order.map(({ name, choice: { cost } }, at) => {
+  return order.map(({ name, choice: { cost, isAtMost } }, at) => {
     const shares = splitStep(links, name, link);
-    return make("tr", { "data-name": name }, make("td", { class: "text" }, name), cell(seconds[at], texts[at]), cell(cost.value ?? Infinity, cost.text),
+    return make("tr", { "data-name": name }, make("td", { class: "text" }, name), cell(seconds[at], (isAtMost ? "≤" : "") + texts[at]), cell(cost.value ?? Infinity, cost.text),
       ...["compute", "transfer", "waiting"].map(part => cell(shares[part], `${shares[part]}%`, "share")));
   });
 }

@@ -164,7 +164,7 @@ function retimeTable(box, race, condition) {
   const choices = rows.map(row => race.choices.find(({ name }) => name === row.cells[0].textContent));
   [...table.tHead.rows[0].cells].forEach((heading, column) => {
     const rate = data.rates[data.curves.networks.indexOf(heading.textContent)], seconds = choices.map(choice => choice?.seconds(rate) ?? NaN);
-    if (rate) formatTimes(seconds).forEach((text, at) => rows[at].cells[column].replaceWith(make("td", { "data-value": seconds[at] }, text)));
+    if (rate) formatTimes(seconds).forEach((text, at) => rows[at].cells[column].replaceWith(make("td", { "data-value": seconds[at] }, choices[at]?.isAtMost ? "≤" : "", text)));
   });
   // The files and the notes belong to the times that Python has simulated.
   box.querySelectorAll(".downloads, .bottlenecks").forEach(element => element.remove());

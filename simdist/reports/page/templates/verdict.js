@@ -20,6 +20,9 @@ function decideAt(race, rate) {
   return { rate, margin, byName, leaders, undecided, regret, order: [...entries].sort((one, other) => +(one.value - other.value).toFixed(9) || 0) };
 }
 
+// whether the ratio of two entries' times is only a bound
+const isBound = (one, other) => one.choice.bounded.includes(other.name);
+
 const selectChoices = (race, isKept) => ({ ...race, choices: race.choices.filter(isKept) });
 
 function formatTieCost(regret) {
@@ -47,7 +50,7 @@ function describeCrossover({ rate, low, high }) {
 function findCrossovers(points) {
   return points.slice(1).flatMap((after, at) => {
     const before = points[at], [below, above] = [before, after].map(point => point?.order[0].name);
-    if (!before || !after || below === above) return [];
+    if (!before || !after || below === above || isBound(before.order[0], after.order[0])) return [];
     const [start, end] = [before, after].map(({ byName }) => Math.exp(byName[below].value) - Math.exp(byName[above].value));
     const share = Math.min(1, Math.max(0, start / (start - end))), rate = 1 / ((1 - share) / before.rate + share / after.rate);
     const beats = (point, one, other) => point && point.byName[other].least - point.byName[one].value > point.margin(one, other);
@@ -92,7 +95,7 @@ function findRanges(race) {
     const own = points.slice(first, last + 1), mean = ({ name }) => average(own.map(({ byName }) => byName[name].value));
     const choices = race.choices.filter(({ name }) => names.has(name)).sort((one, other) => +(mean(one) - mean(other)).toFixed(9));
     const reach = names.size > 1 ? points.slice(first - (stretches[at - 1]?.names.size === 1), last + 2).filter(Boolean) : own;
-    const lead = Math.max(...own.map(({ order: [best, next] }) => Math.exp((next?.value ?? Infinity) - best.value)));
+    const lead = Math.max(...own.map(({ order: [best, next] }) => next && !isBound(best, next) ? Math.exp(next.value - best.value) : Infinity));
     const isJoined = own.some(({ leaders }) => leaders.length < names.size);
     return [{ low: reach[0].rate, high: reach.at(-1).rate, choices, lead, isJoined, regret: Math.max(...reach.flatMap(point => [...names].map(point.regret))) }];
   });
