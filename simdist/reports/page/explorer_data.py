@@ -195,6 +195,7 @@ def _describe_planned_stop(comparison: Comparison, planned: Sequence[str]) -> di
         "lines": lines,
         "reference": choose_reference_method(comparison),
         "uncertainty": _describe_uncertainty(methods, race.uncertainty.select(methods)),
+        "interval": race.uncertainty.name,
     }
 
 
@@ -276,6 +277,7 @@ def describe_stop(comparison: Comparison, has_uncertainty: bool = True) -> dict[
         "loss": target.plain_loss,
         "lines": [line | {"isAtMost": line["name"] in upper_bounds} for line in lines],
         "reference": choose_reference_method(comparison),
+        "interval": comparison.uncertainty.name,
         "uncertainty": _describe_uncertainty(methods, comparison.uncertainty.select(methods))
         if has_uncertainty
         else None,

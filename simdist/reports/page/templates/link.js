@@ -83,7 +83,7 @@ function buildRace({ stop, links, rates: simulated }, rates, latency) {
   // A lead must exceed the error of the fit, which vanishes toward the simulated links.
   const distance = (one, other) => one === other ? 0 : Math.abs(Math.log(one / other));
   const blur = rate => !links ? 0 : Math.min(links.accuracy, distance(latency, links.start[1]) + Math.log(Math.max(1, simulated[0] / rate, rate / simulated.at(-1))));
-  return { rates, choices, blur, margin: readMargins(stop.uncertainty, data.ranges.resolution, sources) };
+  return { rates, choices, blur, interval: stop.interval, margin: readMargins(stop.uncertainty, data.ranges.resolution, sources) };
 }
 
 const getColor = choice => choice.method ? "#999999" : data.styles[choice.name].color;
@@ -152,7 +152,7 @@ function stateRanges(race, goal, condition, note) {
   if (!rows.length) return [make("p", {}, `No method reaches ${goal}.`)];
   const misses = race.choices.filter(({ isMissed }) => isMissed).map(nameChoice);
   return [
-    make("p", {}, `Fastest to ${goal} ${condition}, by bandwidth (95% intervals):`),
+    make("p", {}, `Fastest to ${goal} ${condition}, by bandwidth (${race.interval}s):`),
     make("dl", { class: "leads" }, make("dt", {}, "range"), make("dd", {}, "fastest"), make("dd", {}, "lead"), ...rows),
     make("p", { class: "hint" }, misses.length ? `Not ranked: ${listNames(misses)}. ` : "", note)];
 }

@@ -193,7 +193,7 @@ function showAnswer() {
 function showRace() {
   const title = make("b"), speedup = tick("as speedup", draw), pair = make("div", { id: "pair", class: "controls" });
   const figure = make("figure", { id: "race" }, make("figcaption", {}, title, speedup)), chart = addChart(figure, "time_vs_bandwidth");
-  chart.after(pair, make("figcaption", {}, "Shading shows the winner, a dotted box a tie, and the blue band your bandwidth. Bars are 95% intervals, and a pale line is only a lower bound."));
+  chart.after(pair, make("figcaption", {}, "Shading shows the winner, a dotted box a tie, and the blue band your bandwidth. Bars are the intervals of the times, and a pale line is only a bound."));
   find("figures").prepend(...document.querySelectorAll("#overview > figure:has(img)"));
   find("link").after(figure);
   addPair(pair);
