@@ -1,13 +1,16 @@
 """The study that ``simdist plan --study`` writes: the settings that could be fastest, trained on a toy.
 
-The toy supplies only token multipliers. All times are planned on the real model. ``analysis/search`` tunes the toy, and
-checks the choice against a grid. A :class:`Recipe` replaces the toy by a larger model, on which the study tunes.
+The toy supplies only token multipliers. All times are planned on the real model. ``analysis/search`` checks the choice
+against a grid. A :class:`Recipe` replaces the toy by a larger model, on which the study tunes.
 """
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,6 +26,8 @@ from simdist.planner.recipe import Recipe
 from simdist.planner.site_spans import AXES, measure_spans
 from simdist.reports.compare.planned_studies import FEW_ROUNDS
 from simdist.scenario import Scenario
+from simdist.scenario.default_grids import build_default_grids
+from simdist.scenario.overrides import override
 from simdist.settings.units import SECONDS_PER_DAY
 from simdist.storage.config_diff import flatten_config
 from simdist.workloads import ByteGPT
@@ -37,11 +42,10 @@ REACH = 2
 #: The plausible token multipliers, from the least of each optimizer, or else 1, to the most of any.
 _LEAST_MULTIPLIERS = {"muon": 0.5, "orth_dion": 0.5}
 _MOST_MULTIPLIER = 2.0
-#: The toy's learning rates. Each is the best on a grid of factors of two.
-TOY_RATES = {"adamw": 0.01, "muon": 0.02, "orth_dion": 0.08, "signum": 0.008}
-#: One setting of each outer optimizer is tuned: its momentum on a grid of three, or else its learning rate.
-_TOY_OUTER_MOMENTUM = {"schedule.outer.momentum": 0.6}
-_TOY_OUTER_RATE = {"schedule.outer.lr": 0.25}
+#: By family, the toy's tuned ``optimizer`` section and its other tuned keys. ``analysis/toy`` writes the file.
+TOY_SETTINGS: dict[str, dict[str, Any]] = json.loads(Path(__file__).with_name("toy_settings.json").read_bytes())
+#: The outer momentum at which the tuning of the user's method starts. The usual 0.9 needs more rounds.
+_OWN_OUTER_MOMENTUM = 0.6
 #: The rank at which a low-rank optimizer has its rate. An update's norm grows with the square root of its rank.
 _TUNED_RANK = 1 / 4
 _WORKLOAD = ByteGPT(width=64, heads=2, context=32, mlp="relu2")
@@ -103,9 +107,12 @@ def list_ladder(setting: Setting, search: FamilySearch) -> list[Setting]:
 
 
 def _get_width_and_rates(recipe: Recipe | None) -> tuple[int, Mapping[str, float]]:
-    """Return the width of the study's model, and each optimizer's learning rate on it."""
+    """Return the width of the study's model, and by optimizer the learning rate at which its tuning starts."""
     if recipe is None:
-        return _WORKLOAD.width, TOY_RATES
+        plain = (ADAMW, MUON, ORTH_DION)
+        return _WORKLOAD.width, {
+            family.optimizer["name"]: TOY_SETTINGS[family.label]["optimizer"]["lr"] for family in plain
+        }
     # Signum's step is elementwise, like AdamW's.
     return recipe.model.width, {"signum": recipe.rates["adamw"], **recipe.rates}
 
@@ -113,16 +120,16 @@ def _get_width_and_rates(recipe: Recipe | None) -> tuple[int, Mapping[str, float
 def describe_toy_method(setting: Setting, shape: ModelShape, recipe: Recipe | None = None) -> dict[str, Any]:
     """Return a setting's overrides of the toy, or of a recipe's model, for a real model of ``shape``."""
     width, rates = _get_width_and_rates(recipe)
+    family = next((plain for plain, encoded in ENCODED.items() if encoded is setting.family), setting.family)
+    tuned = deepcopy(TOY_SETTINGS[family.label])
+    optimizer = tuned.pop("optimizer")
+    if recipe:  # the toy's rates and momenta suit only its width and its small batch
+        auxiliary = {"auxiliary": {"lr": rates["adamw"]}} if "auxiliary" in optimizer else {}
+        optimizer = {"name": optimizer["name"], "lr": rates[family.optimizer["name"]], **auxiliary}
     overrides = setting.build_overrides(shape._replace(width=width, has_head=True))
-    optimizer = overrides["optimizer"]
-    rate = rates[optimizer["name"]] * math.sqrt(_TUNED_RANK / optimizer.get("rank_fraction", _TUNED_RANK))
-    optimizer["lr"] = float(f"{rate:.3g}")
-    if "auxiliary" in optimizer:
-        optimizer["auxiliary"] = {**optimizer["auxiliary"], "lr": rates["adamw"]}
-    if setting.knobs.every > 1:
-        scenario = Scenario(workload=_WORKLOAD, optimizer=optimizer, schedule=overrides["schedule"])
-        overrides |= _TOY_OUTER_MOMENTUM if scenario.to_dict()["schedule"]["outer"].get("momentum") else _TOY_OUTER_RATE
-    return overrides
+    optimizer = overrides["optimizer"] | optimizer
+    rate = optimizer["lr"] * math.sqrt(_TUNED_RANK / optimizer.get("rank_fraction", _TUNED_RANK))
+    return overrides | tuned | {"optimizer": optimizer | {"lr": float(f"{rate:.3g}")}}
 
 
 def build_study(
@@ -136,7 +143,7 @@ def build_study(
 
     Args:
         options, given, tokens: see :class:`simdist.reports.compare.planned_studies.StudyPlan`.
-        recipe: the model to train in place of the toy. No rates are known for it, so every method's is tuned.
+        recipe: the model to train in place of the toy. No values are known for it, so every method is tuned.
 
     Raises:
         InputError: if no workers communicate over slow links, or no method fits in memory.
@@ -188,9 +195,8 @@ def build_study(
         }
         ladders[OWN_METHOD] = [{"label": OWN_METHOD, "step_seconds": seconds * own.plan.count_days(1)}]
     if tuned := [label for label in methods if recipe or label == OWN_METHOD]:
-        rates = {label: vary_scenario(toy, methods[label]).optimizer.lr for label in tuned}
-        grids = {label: {"optimizer.lr": [rate * factor for factor in (0.5, 1, 2)]} for label, rate in rates.items()}
-        study["tuning"] = {"methods": grids, "seeds": [100], "trials": 8}
+        grids = {label: build_default_grids(override(toy, methods[label])) for label in tuned}
+        study["tuning"] = {"methods": grids, "seeds": [100]}
     notes = [
         f"The toy has {MAX_REPLICAS} {axis}, so only methods that average exactly can win with the plan's {size}."
         for axis, size in (("replicas", cluster.mesh.replicas), ("shards", spans.get("shards", 1)))
@@ -214,7 +220,7 @@ def _describe_own_method(scenario: Scenario, shape: ModelShape, recipe: Recipe |
     if data["optimizer"].get("auxiliary"):
         overrides["optimizer.auxiliary.lr"] = rates["adamw"]
     if data["schedule"].get("outer", {}).get("momentum"):
-        overrides |= _TOY_OUTER_MOMENTUM
+        overrides["schedule.outer.momentum"] = _OWN_OUTER_MOMENTUM
     if scenario.schedule.sends_models:
         overrides["wire.params"] = scenario.codecs["params"]
     ranks = dict(text.split("=", 1) for text in list_fixed_settings(scenario))
@@ -262,7 +268,7 @@ def describe_toy(large: Scenario, recipe: Recipe | None = None) -> dict[str, Any
         "name": "scaled-study",
         "steps": MIN_STEPS,
         "workload": {"name": workload.name, **workload.model_dump(exclude_unset=True)},
-        "optimizer": {"name": "adamw", "lr": TOY_RATES["adamw"]},
+        "optimizer": {"name": "adamw", "lr": _get_width_and_rates(recipe)[1]["adamw"]},
         "lr_schedule": {"warmup": 20, "shape": "linear", "decay_fraction": 0.2, "final": 0.0},
         "engine": {"name": "inline" if sizes["stages"] > 1 or large.privacy else "stacked", "threads": 1},
         "mesh": sizes | large.mesh.model_dump(include=kept, exclude_defaults=True),
@@ -276,7 +282,6 @@ def describe_toy(large: Scenario, recipe: Recipe | None = None) -> dict[str, Any
         return toy
     toy |= {
         "name": f"scaled-study-{recipe.size}",
-        "optimizer": {"name": "adamw", "lr": recipe.rates["adamw"]},
         "lr_schedule": recipe.lr_schedule.model_dump(exclude_unset=True),
     }
     on_gpu = {"engine": {"device": "cuda"}, "precision": {"param_dtype": "bfloat16"}}

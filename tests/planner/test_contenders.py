@@ -14,8 +14,16 @@ from simdist.commands.plan_compare import _write_study
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.optim import build_optimizer
+from simdist.optimizers import GroupedAdamW
 from simdist.planner.candidates import BASELINE, OWN_METHOD, Candidate
-from simdist.planner.contenders import build_study, choose_contenders, describe_toy, describe_toy_method, list_ladder
+from simdist.planner.contenders import (
+    TOY_SETTINGS,
+    build_study,
+    choose_contenders,
+    describe_toy,
+    describe_toy_method,
+    list_ladder,
+)
 from simdist.planner.core import plan
 from simdist.planner.families import ADAMW, FAMILIES, ORTH_DION, Knobs, ModelShape, Setting
 from simdist.planner.family_search import FamilySearch
@@ -28,6 +36,7 @@ from simdist.reports.page.headline import state_conclusion
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario
+from simdist.scenario.default_grids import build_default_grids
 from simdist.storage.run_reader import Run
 from simdist.studies.loading import load_study
 from simdist.studies.neighbors import add_neighbors
@@ -209,12 +218,22 @@ def test_a_real_job_can_train_every_family(family):
     assert not torch.equal(model[1].weight, before)
 
 
-def test_a_lower_rank_gets_a_higher_rate_and_the_outer_optimizer_is_the_toys():
-    names = ("Orth-Dion (rank 1/4)", "Orth-Dion (rank 1/16, 4-bit)", "MuLoCo (every 4)", "SparseLoCo (every 4)")
-    methods = [describe_toy_method(SETTINGS[name], ModelShape(768)) for name in names]
-    assert [one["optimizer"]["lr"] for one in methods] == [0.08, 0.16, 0.02, 0.01]
-    assert [one.get("schedule.outer.momentum") for one in methods] == [None, None, 0.6, None]
-    assert [one.get("schedule.outer.lr") for one in methods] == [None, None, None, 0.25]
+def test_a_setting_has_its_familys_tuned_values_and_a_lower_rank_gets_a_higher_rate():
+    def build(name, recipe=None):
+        overrides = describe_toy_method(SETTINGS[name], ModelShape(768), recipe)
+        return vary_scenario(Scenario.from_dict(describe_toy(build_cluster(SMALL))), overrides)
+
+    rate = TOY_SETTINGS["Orth-Dion"]["optimizer"]["lr"]
+    assert [build(f"Orth-Dion (rank {rank})").optimizer.lr for rank in ("1/4", "1/16, 4-bit")] == [rate, 2 * rate]
+    assert build("Encoded AdamW (8-bit)").optimizer == build("AdamW").optimizer
+    tuned = TOY_SETTINGS["DiLoCo"]
+    toy = build("DiLoCo (every 4)")
+    assert [*toy.optimizer.auxiliary.betas] == tuned["optimizer"]["auxiliary"]["betas"]
+    recipe = simdist.Recipe.for_size("30M")
+    larger = build("DiLoCo (every 4)", recipe)
+    rate = recipe.rates["adamw"]
+    assert larger.optimizer == GroupedAdamW(lr=rate, auxiliary={"lr": rate})
+    assert larger.schedule.outer.momentum == toy.schedule.outer.momentum == tuned["schedule.outer.momentum"]
 
 
 def test_the_users_method_is_one_of_six_and_is_tuned_at_its_fraction_of_the_width():
@@ -224,7 +243,9 @@ def test_the_users_method_is_one_of_six_and_is_tuned_at_its_fraction_of_the_widt
     assert (len(study.methods), study.base.steps) == (6, 2000)
     assert vary_scenario(study.base, study.methods[OWN_METHOD]).optimizer.rank == 16
     assert study.scaled_from.methods[OWN_METHOD]["optimizer.rank"] == 192
-    assert [study.tuning.grids(label) for label in ("AdamW", OWN_METHOD)] == [{}, {"optimizer.lr": [0.02, 0.04, 0.08]}]
+    grids = study.tuning.grids(OWN_METHOD)
+    assert (study.tuning.grids("AdamW"), grids["optimizer.lr"]) == ({}, [0.02, 0.04, 0.08])
+    assert {"optimizer.mu", "optimizer.auxiliary.lr"} < grids.keys()
 
 
 @pytest.mark.parametrize(
@@ -367,7 +388,9 @@ def test_a_sized_study_trains_the_recipe_and_tunes_every_method_and_neighbor_ali
     methods = {label: vary_scenario(base, keys) for label, keys in whole.methods.items()}
     for label, method in methods.items():
         rate = method.optimizer.lr
-        assert whole.tuning.grids(label) == {"optimizer.lr": pytest.approx([rate / 2, rate, 2 * rate])}
+        grids = whole.tuning.grids(label)
+        assert grids["optimizer.lr"] == pytest.approx([rate / 2, rate, 2 * rate])
+        assert grids.keys() == build_default_grids(method).keys()
     rates = [methods[label].optimizer.lr for label in ("AdamW", LOW_RANK, "Orth-Dion (rank 1/8, 4-bit)")]
     assert rates == [recipe.rates["adamw"], 0.04, 0.0283]
     assert methods[LOW_RANK].to_dict()["compression"]["replicas"]["groups"]["head"]["rank"] == recipe.model.width // 64
