@@ -53,7 +53,8 @@ class SearchResult:
 
     Attributes:
         chosen: the best trial.
-        bracketed: for each key, whether all neighbors of the chosen value were tried and were no better.
+        bracketed: for each key, whether the values next to the chosen one were tried, if only with earlier values
+            of the other keys.
     """
 
     chosen: TuningTrial
@@ -144,9 +145,11 @@ class CoordinateSearch:
             before = self._best
             for key in self._grids:
                 yield from self._descend(key, 0)
-        self.result = SearchResult(
-            self._trials[self._best], {key: not self._untried_neighbors(key) for key in self._grids}
-        )
+        self.result = SearchResult(self._trials[self._best], {key: self._is_bracketed(key) for key in self._grids})
+
+    def _is_bracketed(self, key: str) -> bool:
+        tried = [point[key] for point in self._trials]
+        return all(point[key] in tried for point in self._untried_neighbors(key))
 
     def _descend(self, key: str, spare: int) -> _SearchSteps:
         """Move one hyperparameter toward lower loss until its best value beats both neighbors or trials run out.

@@ -136,3 +136,9 @@ def test_a_key_without_an_effect_keeps_its_value_and_is_bracketed():
     result, trials = found(lambda seed, lr, unused: abs(math.log(lr)), {"lr": [0.5, 1.0, 2.0], "unused": [1, 2, 4]})
     assert result.chosen.changes == {"lr": 1.0, "unused": 2}
     assert (result.bracketed, len(trials)) == ({"lr": True, "unused": True}, 5)
+
+
+def test_a_key_stays_bracketed_if_the_trials_end_after_another_key_has_moved():
+    grids = {"lr": [0.5, 1.0, 2.0], "size": [1.0, 2.0, 4.0]}
+    result, _ = found(lambda seed, lr, size: abs(math.log(lr)) - size, grids, trials=5)
+    assert (result.chosen.changes, result.bracketed) == ({"lr": 1.0, "size": 4.0}, {"lr": True, "size": False})
