@@ -140,7 +140,8 @@ def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
 def _finish(figures: list[ReportFigure], comparison: Comparison, width: float | None) -> list[ReportFigure]:
     for drawn in figures:
         if drawn.figure is not None:
-            add_footnote(drawn.figure.axes[0], write_footnote(drawn, comparison))
+            with drawing_for_width(width):
+                add_footnote(drawn.figure.axes[0], write_footnote(drawn, comparison))
             if width is not None:
                 fit_to_width(drawn.figure, width)
     return figures

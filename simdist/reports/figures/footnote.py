@@ -7,6 +7,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
+from simdist.reports.figures.print_width import get_line_capacity
 from simdist.reports.figures.style import GRAY, LINE_HEIGHT, with_style, wrap_label
 
 _CHARACTERS_PER_INCH = 17
@@ -22,7 +23,7 @@ def add_footnote(axes: Axes, text: str, inside: bool = False) -> None:
     if inside:
         axes.text(0.99, 0.01, text, transform=axes.transAxes, **look)
         return
-    text = wrap_label(text, int(_CHARACTERS_PER_INCH * figure.get_figwidth()))
+    text = wrap_label(text, int(_CHARACTERS_PER_INCH * figure.get_figwidth() * get_line_capacity()))
     lines = text.count("\n") + 1
     figure.set_figheight(figure.get_figheight() + lines * LINE_HEIGHT)
     share = lines * LINE_HEIGHT / figure.get_figheight()

@@ -65,6 +65,11 @@ def drawing_for_width(inches: float | None) -> Iterator[None]:
         _width.reset(token)
 
 
+def get_line_capacity() -> float:
+    """Return how much text fits across the whole figure, relative to a figure of the standard width."""
+    return _width.get() / _choose_text_scale(_width.get()) / WIDTH
+
+
 def get_text_capacity() -> float:
     """Return how much text fits across the axes, relative to a figure of the standard width."""
     inches, margins = _width.get(), 1.0
