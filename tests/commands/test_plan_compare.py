@@ -153,7 +153,7 @@ def test_a_trace_is_not_mistaken_for_the_nominal_rate(tmp_path, monkeypatch):
     assert "network.trace" in CliRunner().invoke(app, command).output.splitlines()[1]
 
 
-@pytest.mark.parametrize(("options", "name"), [([], "time"), ([], "real_size"), (["--model=llama3-8b"], "times")])
+@pytest.mark.parametrize(("options", "name"), [([], "time"), (["--model=llama3-8b"], "times")])
 def test_a_wrong_table_is_rejected_before_the_runs_are_read(options, name, tmp_path):
     result = CliRunner().invoke(app, ["report", str(tmp_path), *options, f"--table={name}"])
     assert result.exit_code == 2

@@ -182,7 +182,7 @@ def test_results_give_numeric_times_and_runs_by_method(tmp_path):
         results["Slow"]
     target = results[0].summary["final_val_loss"]
     frame = results.time_to_target([target, 1e-9])
-    assert list(frame.select_dtypes("number")) == ["seed", "bandwidth", "target", "seconds"]
+    assert list(frame.select_dtypes("number")) == ["seed", "bandwidth", "target", "seconds", "at_least", "at_most"]
     assert len(frame) == 2 * 2 * 3 * 2
     assert frame[frame.target == 1e-9].seconds.isna().all()
     seconds = frame.set_index(["method", "seed", "bandwidth", "target"]).seconds

@@ -111,7 +111,9 @@ def test_a_run_that_does_not_fit_one_site_is_rejected():
 def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distributed):
     reached, missed = build_comparison([distributed.folder]), build_comparison([distributed.folder], 1e-3)
     [easier] = missed.vary_target([reached.target.loss])
-    assert (missed.one_site, easier.one_site) == (None, reached.one_site)
+    # Only a report's own target is retimed at its crossovers.
+    interpolated = pytest.approx(reached.one_site.pays_from, rel=0.05)
+    assert (missed.one_site, easier.one_site) == (None, reached.one_site._replace(pays_from=interpolated))
     assert ["One site" in " ".join(one.target_cautions) for one in (missed, easier)] == [True, False]
 
 

@@ -62,8 +62,9 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         for label, logs in expected.mean_log_times.items():
             assert varied.mean_log_times[label] == pytest.approx(logs)
             assert logs != pytest.approx(stated.mean_log_times[label])
-        assert [(one.labels, pytest.approx(one.high)) for one in varied.ranges] == [
-            (one.labels, one.high) for one in expected.ranges
+        # A report also retimes at its own crossovers, which can move a limit of two digits to the next one.
+        assert [({*span.labels}, pytest.approx(span.high, rel=0.02)) for span in varied.ranges] == [
+            ({*span.labels}, span.high) for span in expected.ranges
         ]
 
 

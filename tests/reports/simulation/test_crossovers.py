@@ -23,21 +23,22 @@ def test_an_interval_ends_where_the_lead_exceeds_its_uncertainty(tmp_path, sched
         "small": {f"wire.{wire}": "bf16", "activation_checkpointing": "full"},
         "quick": {},
     }
-    network = {"network.bandwidth": "10kbit/s", "network.latency": 0, "overlap.policy": overlap}
+    network = {"network.bandwidth": "10kbit/s", "network.latency": 0, "overlap.policy": overlap, "evaluation.every": 1}
     runs = {
         label: simdist.run(scenario, tmp_path / label, settings={"label": label, **network, **own}, progress=False)
         for label, own in methods.items()
     }
     for run in runs.values():
         run.retime(bandwidth=["1Tbit/s"])
-    comparison = build_comparison([tmp_path], 100.0)
+    target = max(run.steps["val_loss"].min() for run in runs.values())
+    comparison = build_comparison([tmp_path], target)
     assert comparison.timings.common == (1e4, 1e12)
 
     def simulate(label, rate):
         if label not in runs:
             return comparison.one_site.seconds
         [retimed] = runs[label].retime(bandwidth=rate)
-        return time_to_loss(charge_unsent_averages(retimed.record).steps, 100.0, comparison.target.kind)
+        return time_to_loss(charge_unsent_averages(retimed.record).steps, target, comparison.target.kind)
 
     crossovers = comparison.race.crossovers
     assert crossovers
