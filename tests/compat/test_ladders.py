@@ -4,6 +4,7 @@
 """
 
 import json
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,8 @@ def assert_released_multipliers(comparison):
     # Since 0.10.0, Muon is past the target at its smaller budget, so that budget bounds the multiplier.
     assert 0.25 < released["Muon"]["value"] < 1 or released["Muon"]["bound"] == "upper"
     for method, fields in released.items():
-        for key, value in fields.items():
+        # A bound has only its limit.
+        for key, value in (fields | {"value": None} if fields["bound"] else fields).items():
             assert comparison["multipliers"][method][key] == pytest.approx(value), (method, key)
 
 
@@ -47,12 +49,16 @@ def test_ladder_loads_with_the_runs_of_every_rung():
 def test_repeat_and_extend_ladder(cli):
     before = snapshot("ladder", "summary.json")
     cli(COMMANDS["ladder"])
-    assert snapshot("ladder", "summary.json") == before
+    # Where Muon is past the target at its smallest budget, it gets a shorter one.
+    after = snapshot("ladder", "summary.json")
+    assert before.items() <= after.items()
+    assert all(path.parent.name.startswith("Muon,seed=0,") for path in after.keys() - before.keys())
     larger = LADDER | {"rungs": [{"workload.rows": 3}, *LADDER["rungs"]], "budgets": [0.25, 0.5, 1]}
     Path("tiny_ladder.yaml").write_text(json.dumps(larger))
     cli(COMMANDS["ladder"])
     assert before.items() < snapshot("ladder", "summary.json").items()
-    assert len(list(simdist.load("ladder"))) == 3 * 3 * len(LADDER["methods"])
+    runs = Counter((run.scenario.workload.rows, run.settings["label"]) for run in simdist.load("ladder"))
+    assert (len(runs), min(runs.values())) == (3 * len(LADDER["methods"]), 3)
 
 
 @pytest.mark.slow
