@@ -25,6 +25,7 @@ from simdist.engines.engine import BaseEngine, Engine, StepGate, peak_rss_bytes,
 from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
+from simdist.engines.ipc.shared_gpu_transport import SharedGpu, SharedGpuExchange
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.ipc.torch_transport import Backend, TorchExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
@@ -97,6 +98,7 @@ class BlockActor(CheckpointActor):
         endpoints: Sequence[PeerEndpoint],
         secret: bytes,
         transport: Literal["sockets"] | Backend = "sockets",
+        device: str = "cpu",
     ) -> None:
         """Connect to the other actors at their ``endpoints``, and create this actor's workers."""
         # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
@@ -105,6 +107,8 @@ class BlockActor(CheckpointActor):
         hosts = [endpoint.host for endpoint in endpoints]
         if transport != "sockets" and isinstance(self.exchange, SocketExchange):
             self.exchange = TorchExchange(self.exchange, transport, hosts)
+        elif device == "cuda" and torch.cuda.is_available() and isinstance(self.exchange, SocketExchange):
+            self.exchange = SharedGpuExchange(self.exchange, SharedGpu())
         self.exchange.machines = hosts
         program = make_program()
         workers, resolver = self._workers(make_wiring(), seed)
@@ -250,6 +254,7 @@ class RayEngine(ActorEngine, Engine):
         self._start_args = (make_wiring, seed, make_hold)
         self._ports = ports
         self._transport = transport
+        self._device = device
         self._assembler = StepAssembler(mesh, blocks)
 
     def start(self) -> None:
@@ -264,7 +269,8 @@ class RayEngine(ActorEngine, Engine):
         make_program = partial(self._make_program, streams=True) if setup.streams else self._make_program
         self._transport = self._group.select_transport(self._transport)
         endpoints = self._group.open_listeners(self._ports)
-        self._group.call("start", make_program, *self._start_args, endpoints, os.urandom(SECRET_BYTES), self._transport)
+        secret = os.urandom(SECRET_BYTES)
+        self._group.call("start", make_program, *self._start_args, endpoints, secret, self._transport, self._device)
         self._group.print_notices()
 
     def describe_resources(self) -> str:

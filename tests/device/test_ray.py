@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 
+from simdist.engines.ipc.shared_gpu_transport import SharedGpu
 from simdist.ray.tasks import FolderJob, run_folder_jobs
 from tests.device import user_code
 from tests.device.cases import METHODS, RAY_METHODS, is_uniform
@@ -103,3 +104,17 @@ def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
 def test_streaming_on_the_device_changes_no_bit(on_device, on_driver, workload):
     changes = {"mesh": {"shards": 2}, "workload": workload}
     assert on_driver(train, changes, **ON_RAY, streaming=True) == on_device(train, changes)
+
+
+@pytest.mark.gpu
+def test_another_process_opens_a_mailbox_on_the_gpu(on_device, uses_stand_in):
+    if uses_stand_in:
+        pytest.skip("CUDA IPC needs a real GPU")
+    gpu = SharedGpu()
+    mailbox = torch.arange(5, dtype=torch.uint8, device=gpu.device)
+    gpu.wait()
+    assert on_device(read_mailbox, gpu.share(mailbox)) == [0, 1, 2, 3, 4]
+
+
+def read_mailbox(handle):
+    return SharedGpu().open(handle).tolist()
