@@ -262,7 +262,8 @@ def describe_upper_bounds(shown: Sequence[Method], target: Target) -> list[str]:
     first = "first evaluation"
     remedy = "log losses more often" if _has_external_losses(shown) else "evaluation.every"
     if any(method.runs[0].budgets for method in shown):
-        first, remedy = "smallest budget", "add a smaller budget"
+        first = "smallest budget"
+        remedy = "add a smaller budget"
     side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
     where = f"{side} the target {target.text} at the {first}: {list_labels(early)}"
     return [f"{where}. Their times are upper bounds; {verb} the target or {remedy}."]
