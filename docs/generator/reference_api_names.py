@@ -115,6 +115,7 @@ _NAMES = {
         "PositiveFloat",
         "PositiveFraction",
         "PositiveInt",
+        "Tunable",
     ],
     "simdist.ray.cluster": ["keep_connected"],
     "simdist.testing": ["check_method", "CheckFailed", "CheckReport"],

@@ -14,7 +14,7 @@ from simdist.aggregation.blocks import BlockPartition
 from simdist.aggregation.compression import PLAIN_SIGN_SGD, Compression, ReductionContext, compressions
 from simdist.codecs.config import get_cached_codec
 from simdist.exchange import average, gathered, senders_mean
-from simdist.settings import Fraction, PositiveInt, Tuned
+from simdist.settings import Fraction, PositiveInt, Tunable
 
 
 class DeMoState(NamedTuple):
@@ -56,7 +56,7 @@ class DeMo(Compression):
     """
 
     name: str = "demo"
-    decay: Annotated[Fraction, Tuned(is_decay=True)] = 0.999
+    decay: Annotated[Fraction, Tunable(is_decay=True)] = 0.999
     k: PositiveInt = 32
     chunk: PositiveInt = 64
     weight: Literal["lr", "one"] = "lr"

@@ -12,7 +12,7 @@ from simdist.optimizers import Closure, Decay, Rule, Stack, StepInputs
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
-from simdist.settings import IterationCount, PositiveFloat, Tuned
+from simdist.settings import IterationCount, PositiveFloat, Tunable
 
 _MIN_SQUARED_NORM = 1e-13
 
@@ -49,7 +49,7 @@ class PSPS(Rule):
     """
 
     name: str = "psps"
-    lr: Annotated[PositiveFloat, Tuned()] = 1.0
+    lr: Annotated[PositiveFloat, Tunable()] = 1.0
     preconditioner: Literal["hutchinson", "none"] = "hutchinson"
     beta: Decay = 0.999
     alpha: PositiveFloat = 0.1

@@ -13,7 +13,7 @@ from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
 from simdist.optimizers.low_rank.power_iteration import LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
-from simdist.settings import Fraction, Tuned
+from simdist.settings import Fraction, Tunable
 
 
 @optimizers.register("ada_orth_dion")
@@ -43,7 +43,7 @@ class AdaOrthDion(RightFactorSettings, AdaptiveRankOptimizer):
 
     name: Literal["ada_orth_dion"] = "ada_orth_dion"
     error_feedback: Literal["paper", "code"] = "paper"
-    beta: Annotated[Fraction, Tuned(is_decay=True)] = 1.0
+    beta: Annotated[Fraction, Tunable(is_decay=True)] = 1.0
     scale: Scale = "none"
 
     @model_validator(mode="after")

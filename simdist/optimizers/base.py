@@ -23,7 +23,7 @@ from simdist.program import MeshShape, Worker, together
 from simdist.program.state_layout import StateLayout
 from simdist.program.state_serialization import iter_tensors
 from simdist.program.step_pattern import StepPattern
-from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings, Tuned, check_own_name
+from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings, Tunable, check_own_name
 from simdist.settings.registry import Registry
 
 
@@ -34,7 +34,7 @@ def _below_one(value: float) -> float:
 
 
 #: Decay rate of a moving average or sum, in [0, 1); 0 keeps no history. The default grids of a study tune it.
-Decay = Annotated[Fraction, AfterValidator(_below_one), Tuned(is_decay=True)]
+Decay = Annotated[Fraction, AfterValidator(_below_one), Tunable(is_decay=True)]
 
 #: Optimizer state by parameter name and field, unsharded and without the stack dimension.
 ParameterStates: TypeAlias = dict[str, dict[str, Tensor]]
@@ -90,7 +90,7 @@ class Rule(Settings, ABC):
     """
 
     name: str
-    lr: Annotated[PositiveFloat, Tuned()]
+    lr: Annotated[PositiveFloat, Tunable()]
     weight_decay: NonNegativeFloat = 0.0
 
     #: Whether the update is elementwise, so that it runs on shards without communication.

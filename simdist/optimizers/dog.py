@@ -18,7 +18,7 @@ from simdist.linalg.upcast import upcast_to_float32
 from simdist.optimizers.base import Rule, Stack, StepInputs, optimizers
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
-from simdist.settings import NonNegativeFloat, PositiveFloat, Tuned
+from simdist.settings import NonNegativeFloat, PositiveFloat, Tunable
 
 
 class DoGState(NamedTuple):
@@ -72,7 +72,7 @@ class DoG(Rule):
     """
 
     name: str = "dog"
-    lr: Annotated[PositiveFloat, Tuned()] = 1.0
+    lr: Annotated[PositiveFloat, Tunable()] = 1.0
     weight_decay: NonNegativeFloat = 0.0
     initial_distance: PositiveFloat = 1e-6
     eps: PositiveFloat = 1e-8

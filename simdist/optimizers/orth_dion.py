@@ -47,7 +47,7 @@ from simdist.optimizers.base import optimizers
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer, LowRankVariant
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
-from simdist.settings import Fraction, Tuned
+from simdist.settings import Fraction, Tunable
 
 _MOMENTUM_FORM = {"error_feedback": "code", "beta": 0.5, "scale": "spectral"}
 
@@ -94,7 +94,7 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
 
     name: Literal["orth_dion"] = "orth_dion"
     error_feedback: Literal["paper", "code"] = "paper"
-    beta: Annotated[Fraction, Tuned(is_decay=True)] = 1.0
+    beta: Annotated[Fraction, Tunable(is_decay=True)] = 1.0
     scale: Scale = "none"
     form: Literal["paper", "momentum"] = "paper"
 

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from simdist.errors import InputError
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Scenario
-from simdist.settings import Tuned
+from simdist.settings import Tunable
 
 #: The sections that make up a method. A badly set outer optimizer costs more than a momentum does, so it comes first.
 _SECTIONS = ("schedule", "optimizer", "compression")
@@ -18,7 +18,7 @@ _RATE = "optimizer.lr"
 
 
 def build_default_grids(scenario: Scenario) -> dict[str, list[float]]:
-    """Return a grid around each of a scenario's settings that is marked as :class:`Tuned`, the most important first.
+    """Return a grid around each of a scenario's settings that is marked as :class:`Tunable`, the most important first.
 
     A value has neighbors at half and twice itself, or a decay above 0.5 at half and twice its distance from 1. A
     setting that is zero is switched off, and stays so.
@@ -38,7 +38,7 @@ def build_default_grids(scenario: Scenario) -> dict[str, list[float]]:
     return {key: values for key, values in grids.items() if len(values) > 1}
 
 
-def _list_tuned(settings: Any, prefix: str) -> Iterator[tuple[str, float, Tuned]]:
+def _list_tuned(settings: Any, prefix: str) -> Iterator[tuple[str, float, Tunable]]:
     """Yield the dotted key, the value and the mark of each tuned number in a section."""
     if not isinstance(settings, BaseModel):
         return
@@ -50,7 +50,7 @@ def _list_tuned(settings: Any, prefix: str) -> Iterator[tuple[str, float, Tuned]
             items = enumerate(zip(value, get_args(field.annotation), strict=False))
             annotations = [(f"{key}.{index}", item, get_args(annotation)) for index, (item, annotation) in items]
         for item_key, item, marks in annotations:
-            yield from ((item_key, item, mark) for mark in marks if isinstance(mark, Tuned))
+            yield from ((item_key, item, mark) for mark in marks if isinstance(mark, Tunable))
         yield from _list_tuned(value, key)
 
 

@@ -37,7 +37,7 @@ else:
 
 
 @dataclass(frozen=True)
-class Tuned:
+class Tunable:
     """Marks a number in an ``Annotated`` type as one that the default grids of a study include.
 
     Attributes:

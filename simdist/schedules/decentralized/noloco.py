@@ -22,7 +22,7 @@ from simdist.schedules.local.base import LocalProgram
 from simdist.schedules.local.elastic_state import check_group_sizes, regroup_compression
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
 from simdist.schedules.schedule import Conflicts, schedules
-from simdist.settings import NonNegativeFloat, PositiveFloat, PositiveInt, Tuned
+from simdist.settings import NonNegativeFloat, PositiveFloat, PositiveInt, Tunable
 
 
 @schedules.register("noloco")
@@ -50,7 +50,7 @@ class NoLoCo(OuterLoopSchedule):
     name: str = "noloco"
     every: PositiveInt = 50
     group_size: PositiveInt = 2
-    lr: Annotated[PositiveFloat, Tuned()] = 0.7
+    lr: Annotated[PositiveFloat, Tunable()] = 0.7
     momentum: Decay = 0.5
     pull: NonNegativeFloat | None = None
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.program import Worker
-from simdist.settings import Fraction, PositiveFloat, PositiveInt, Settings, Tuned
+from simdist.settings import Fraction, PositiveFloat, PositiveInt, Settings, Tunable
 
 
 class NesterovState(NamedTuple):
@@ -35,8 +35,8 @@ class DelayedNesterov(Settings):
         momentum_share: c, the share of the momentum that the pushes between its updates apply. At most 1 / N.
     """
 
-    lr: Annotated[PositiveFloat, Tuned()] = 0.7
-    momentum: Annotated[Fraction, Tuned(is_decay=True)] = 0.9
+    lr: Annotated[PositiveFloat, Tunable()] = 0.7
+    momentum: Annotated[Fraction, Tunable(is_decay=True)] = 0.9
     buffer_size: PositiveInt | None = None
     momentum_share: Fraction = 0.0
 

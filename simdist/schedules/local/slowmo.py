@@ -11,7 +11,7 @@ from simdist.parallelism.outer_optimizer import OuterLoopState
 from simdist.program import Worker
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
 from simdist.schedules.schedule import schedules
-from simdist.settings import PositiveFloat, PositiveInt, Tuned
+from simdist.settings import PositiveFloat, PositiveInt, Tunable
 
 
 @schedules.register("slowmo")
@@ -36,7 +36,7 @@ class SlowMo(OuterLoopSchedule):
     name: str = "slowmo"
     every: PositiveInt = 48
     momentum: Decay = 0.5
-    lr: Annotated[PositiveFloat, Tuned()] = 1.0
+    lr: Annotated[PositiveFloat, Tunable()] = 1.0
     inner_state: Literal["keep", "reset"] = "keep"
 
     @property
