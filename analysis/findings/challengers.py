@@ -22,7 +22,7 @@ from analysis.findings.ladder.train import read_rows
 from simdist import Scenario
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import compare_plans
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 from simdist.studies.real_size import carry_settings

@@ -27,7 +27,6 @@ from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import parse_set
-from simdist.settings.units import format_count
 from simdist.studies.planned_answer import build_planned_cluster
 from simdist.studies.real_size import check_model, compare_at_size, complete_link
 
@@ -101,9 +100,7 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool, figure_width:
     lines = [*comparison.condition_notes, comparison.describe_own_link(), *comparison.describe_answer()]
     print(*map(wrap, lines), sep="\n")
     show_tables([build_answer_table(comparison)])
-    size = format_count(comparison.measured_parameters or 0)
-    source = f"The token multipliers come from a model of {size} parameters, and may not hold."
-    print("", *map(wrap, [*comparison.omissions, source]), sep="\n")
+    print("", *map(wrap, [*comparison.omissions, comparison.extrapolation]), sep="\n")
     print(f"Scenario: {folder / SCENARIO}\nReport: {page}")
     files = {"scenario": folder / SCENARIO, "figure": folder / "figures" / f"{FIGURE}.png", "report": page}
     return comparison.to_dict() | {name: str(path) for name, path in files.items()}

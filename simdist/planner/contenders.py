@@ -207,6 +207,7 @@ def build_study(
     pipelines = (row.plan for row in ranking.rivals if "mesh.stages" in row.candidate.settings and row is not alone)
     if any(one.count_days(1) <= _MOST_MULTIPLIER * fastest for one in pipelines):
         real_size["pipelines"] = [ADAMW.label, MUON.label]
+    real_size["parameters"] = ranking.baseline.parameters
     return study | {"scaled_from": real_size | {"methods": planned, "cluster": cluster.to_dict()}}
 
 

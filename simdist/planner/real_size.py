@@ -36,7 +36,8 @@ from simdist.planner.site_spans import SHARDING_KEYS, measure_spans, read_spans
 from simdist.planner.step_surface import fit_step_surface, refine_step_seconds
 from simdist.planner.trainable_scenario import describe_training
 from simdist.reports.compare.carried_over import CarriedOver, Layout, TrainingScale, measure_compression
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.extrapolation import extrapolate
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.one_site import list_redundant_on_one_site
 from simdist.reports.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.runs.one_site import list_sites
@@ -160,7 +161,7 @@ def compare_plans(
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
-    needed = {label: multipliers[choice.method].value for label, choice in choices.items()}
+    needed = {label: extrapolate(multipliers[one.method], baseline.parameters).value for label, one in choices.items()}
     if reversal := find_tf32_reversal({label: plans[label] for label in plans if needed[label] < math.inf}, needed):
         notes.append(
             f"With --set compute.tf32=true, {quote_label(reversal.method)} is the fastest on this link, by "
@@ -190,7 +191,7 @@ def compare_plans(
     )
     differences = planner.find_differences(plans, baseline)
     carried = {
-        label: _carry_over(one, plans[label], comparison.tokens, multipliers[label].value, label in exact)
+        label: _carry_over(one, plans[label], comparison.tokens, multipliers[label], label in exact)
         for label, one in studied.items()
         if label in plans
     }
@@ -238,7 +239,7 @@ def _list_assumed(scenario: Scenario, carried: CarriedOver) -> list[str]:
 
 
 def _carry_over(
-    studied: StudiedRun, planned: RunEstimate, tokens: float, multiplier: float, exact: bool
+    studied: StudiedRun, planned: RunEstimate, tokens: float, multiplier: TokenMultiplier, exact: bool
 ) -> CarriedOver:
     scenario = planned.scenario
     # Unless an optimizer averages the gradients itself, its messages only share out its work.
@@ -248,7 +249,8 @@ def _carry_over(
     def measure(
         sent: Mapping[Any, float], parameters: int | None, replicas: int, workers: int, batch: float, total: float
     ) -> TrainingScale:
-        steps = multiplier * total / batch if math.isfinite(multiplier) else None
+        needed = extrapolate(multiplier, parameters).value
+        steps = needed * total / batch if math.isfinite(needed) else None
         ratio = measure_compression(sent, parameters, replicas, workers, skipped)
         return TrainingScale(parameters, batch, steps, steps and steps / scenario.schedule.cycle, replicas, ratio)
 

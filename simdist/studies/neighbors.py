@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from simdist.reports.compare.comparison import compare
+from simdist.reports.compare.extrapolation import extrapolate
 from simdist.reports.compare.planned_studies import LadderStep
 from simdist.reports.compare.token_multipliers import measure_token_multipliers
 from simdist.scenario.overrides import override
@@ -43,7 +44,8 @@ def choose_next_methods(study: StudySettings, out: Path) -> list[str]:
         return []
     ladders = [ladder for label, ladder in study.scaled_from.ladders.items() if label in study.methods]
     measured = measure_token_multipliers(compare([out])) if ladders else {}
-    labels = choose_neighbors(ladders, {label: one.value for label, one in measured.items()})
+    expected = {label: extrapolate(one, study.scaled_from.parameters).value for label, one in measured.items()}
+    labels = choose_neighbors(ladders, expected)
     return [label for label in labels if label not in study.methods]
 
 

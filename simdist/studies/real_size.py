@@ -24,11 +24,11 @@ from simdist.planner.real_size import StudiedRun, add_larger_batch, compare_plan
 from simdist.planner.site_spans import carry_layout, read_spans
 from simdist.reports.compare.comparison import Comparison, compare
 from simdist.reports.compare.conditions import BATCH, MODEL, TUNING, is_declared
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.planned_studies import StudyPlan, describe_few_rounds, read_study_plan
 from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.reports.compare.run_conditions import count_batches
-from simdist.reports.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
+from simdist.reports.compare.rung_multipliers import measure_rung_multipliers, select_rung, select_smallest
 from simdist.reports.compare.token_multipliers import (
     choose_reference,
     get_baseline,
@@ -355,18 +355,16 @@ def _add_study(
             "before their schedules end. Give the study budgets, such as [0.5, 1, 2], to use finished runs."
         )
     if not parameters:
-        notes.append(
-            "The runs do not record their number of parameters, so it is unknown how far size is extrapolated."
-        )
+        notes.append("The runs do not record their number of parameters, so the intervals omit the step to this size.")
     on_times = list_compute_caveats(study.shown_runs)  # the study's own times are not used
     caveats = [one for one in list_caveats(study.methods, study.shown, target, study.tunings) if one not in on_times]
     notes += [*study.notices(), *caveats, *comparison.notes]
     setup = {**comparison.setup, "Multipliers": source}
-    found = find_trends(measure_rung_multipliers(ladder), study.rung) if study.rung else {}
-    trends = {label: found[name] for label, name in names.items() if name in found}
+    found = select_smallest(measure_rung_multipliers(ladder), study.rung) if study.rung else {}
+    labels = {**names, comparison.baseline: get_baseline(study).label}
+    smaller = {label: found[name] for label, name in labels.items() if name in found}
     omissions = [*_describe_misses(study, names, comparison.multipliers), *comparison.omissions]
-    comparison = replace(comparison, setup=setup, measured_parameters=parameters, trends=trends, omissions=omissions)
-    return replace(comparison, notes=[*dict.fromkeys(notes)])
+    return replace(comparison, setup=setup, smaller=smaller, omissions=omissions, notes=[*dict.fromkeys(notes)])
 
 
 def _describe_misses(

@@ -9,7 +9,7 @@ import simdist
 from analysis.findings.ladder import design, figures, outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
 from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.reports.compare.token_multipliers import measure_token_multipliers
 from simdist.scenario.overrides import override
@@ -74,7 +74,7 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
     assert [multiplier.bound for multiplier in found.values()] == [None, "lower", "upper"]
     for label, multiplier in found.items():
         assert multiplier.text == expected[label].text
-        assert multiplier.band == pytest.approx(expected[label].band)
+        assert multiplier.by_seed == pytest.approx(expected[label].by_seed)
     assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
 
 
@@ -138,6 +138,7 @@ def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):
     assert [rung.parameters for rung in rungs] == [20_740, 62_280, 62_280, 207_760]
     assert two.measured_parameters == 62_280
     assert [one.multipliers["4-bit Orth-Dion"].value for one in (two, four)] == pytest.approx([1.5, 0.75])
-    assert list(two.trends) == ["4-bit Orth-Dion"]
+    assert (two.smaller["4-bit Orth-Dion"].parameters, four.smaller) == (20_740, {})
+    assert len({one.kind for one in two.multipliers.values()}) == 3
     assert planned["4-bit Orth-Dion"]["optimizer"]["rank_fraction"] == 1 / 4
     assert {method["accumulate"] for method in planned.values()} == {1}

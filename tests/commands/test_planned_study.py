@@ -45,8 +45,9 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     assert (len(asked), f"Adding {neighbor}." in " ".join((printed + errors).split())) == (2, True)
     folder = Path("runs/scaled-study")
     scenario = folder / "gpt2-124m/fastest.yaml"
-    *_, source, file, page = printed.splitlines()
-    assert ("a model of" in source, file, Path(page.split()[-1]).is_file()) == (True, f"Scenario: {scenario}", True)
+    *_, file, page = printed.splitlines()
+    assert (file, Path(page.split()[-1]).is_file()) == (f"Scenario: {scenario}", True)
+    assert "The 80% intervals include the error of that step" in " ".join(printed.split())
     assert all(f"\n{name}" in printed for name in ("AdamW ", "Orth-Dion", "Streaming Muon"))
     assert "one site alone" in printed
     assert "Streaming Muon" in (folder / "gpt2-124m/figures/paper_table.tex").read_text()
@@ -57,6 +58,7 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     assert finished == {path: path.stat().st_mtime_ns for path in folder.glob("runs/*/steps.parquet")}
     found = json.loads(printed)
     assert [*found["multipliers"]] == ["AdamW", "Muon", low_rank, streaming, neighbor]
+    assert written.scaled_from.parameters == found["parameters"]
     assert streaming not in found["changed_methods"]
 
     def read_point(label):
@@ -67,7 +69,7 @@ def test_two_commands_give_an_answer_that_a_report_and_a_plan_repeat(call, monke
     fastest = found["answer"]["methods"][0]
     own = found["plans"][fastest]
     step_seconds = read_point(fastest)["step_seconds"]
-    tokens = 1e9 * found["multipliers"][own["method"]]["value"]
+    tokens = 1e9 * found["multipliers"][own["method"]]["at_size"]
     assert found["answer"]["seconds"] == pytest.approx(tokens / own["global_batch"] * step_seconds)
     answer = load_scenario(str(scenario), [])
     assert simdist.plan(answer).step_seconds == pytest.approx(step_seconds)

@@ -70,7 +70,7 @@ def rank(days, settings=None, **layout):
     search.build_candidate = build_candidate
     search.list_settings = partial(FamilySearch.list_settings, SimpleNamespace(_scenario=cluster))
     rows = [*map(build_row, sorted(days, key=days.get))]
-    baseline = SimpleNamespace(global_batch=10)
+    baseline = SimpleNamespace(global_batch=10, parameters=10**9)
     return SimpleNamespace(
         scenario=cluster, rivals=rows, one_site=None, search=search, baseline=baseline, own_label=ADAMW.label
     )

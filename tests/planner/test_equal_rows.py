@@ -23,7 +23,7 @@ from simdist.planner.families import ADAMW
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.planner.real_size import compare_plans
 from simdist.planner.reversals import find_tf32_reversal
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.figures import style
 from simdist.runs.sites import SiteLayout
 from tests.planner.few_families import BY_LABEL, keep_families

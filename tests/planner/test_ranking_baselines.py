@@ -15,7 +15,7 @@ from simdist.planner.candidates import OWN_METHOD
 from simdist.planner.families import ADAMW, ORTH_DION, Knobs
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import compare_plans
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from tests.planner.few_families import keep_families
 
 SMALL = {"workload.depth": 1, "workload.context": 64, "mesh.replicas": 2, "mesh.shards": 2}

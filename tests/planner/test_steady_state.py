@@ -13,7 +13,7 @@ from simdist.planner.cache_entries import parse_steps, serialize_steps
 from simdist.planner.core import plan
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import StudiedRun, compare_plans
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.runs.replay import mean_period
 from simdist.runs.replay.core import replay
 from simdist.runs.replay.events import EventSteps
@@ -151,7 +151,7 @@ def test_an_adaptive_rank_leaves_no_winner_at_real_size(form, has_winner, tmp_pa
     methods = {"AdamW": {}, "Adaptive": {"optimizer": optimizer}}
     multipliers = {"AdamW": TokenMultiplier(1.0, is_baseline=True), "Adaptive": TokenMultiplier(5.0)}
     comparison = compare_plans(cluster, methods, multipliers, small, studied={"Adaptive": studied})
-    assert any(outcome.decider is None for outcome in comparison.outcomes) == has_winner
+    assert ("the assumed bytes hold" in comparison.conclusion) != has_winner
     assert ("ada_orth_dion" in comparison.conclusion) != has_winner
 
 

@@ -6,9 +6,9 @@ import pytest
 
 import simdist
 from simdist.reports.compare.carried_over import CarriedOver, TrainingScale, measure_compression
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.page.real_size_report import list_real_size_tables
-from tests.reports.compare.test_real_size import BASELINE, build, list_verdicts
+from tests.reports.compare.test_real_size import BASELINE, build, list_fastest
 
 SMALL = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 256}
 TOKENS = 1e9
@@ -43,8 +43,9 @@ def test_ratios_come_from_both_ledgers_and_only_a_compared_dtype_is_kept(compari
 
 def test_the_table_has_the_steps_and_rounds_to_the_loss(comparison):
     rows = {(row["method"], row["source"]): row for row in list_real_size_tables(comparison)[1].records()}
-    multiplier = comparison.multipliers["Local"].value
+    multipliers = {"study": comparison.multipliers["Local"].value, "plan": comparison.expected["Local"].value}
     for source, batch, steps, replicas in (("study", 12, 8, 3), ("plan", 512, TOKENS / 512, 2)):
+        multiplier = multipliers[source]
         row = rows["Local", source]
         expected = [batch, multiplier * steps, multiplier * steps / 2, replicas]
         assert [row[key] for key in ("batch", "steps", "rounds", "replicas")] == pytest.approx(expected)
@@ -83,5 +84,5 @@ def test_other_replicas_or_more_compression_prevent_a_winner(measured, planned, 
     carried = CarriedOver(study, study._replace(replicas=replicas, compression=planned), is_exact)
     plain = build({"A": (9, 0), "B": (1, 0)}, {"A": BASELINE, "B": TokenMultiplier(1.0)})
     comparison = replace(plain, carried_over={"B": carried})
-    assert list_verdicts(comparison) == [("B", None) if wins else ("A", "B")]
+    assert list_fastest(comparison) == [("B" if wins else "A",)]
     assert all(change in comparison.conclusion.splitlines()[1] for change in carried.describe_changes())

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.planned_studies import LadderStep
 from simdist.studies import neighbors
 from simdist.studies.neighbors import choose_neighbors
@@ -45,11 +46,14 @@ def test_a_setting_that_cannot_win_is_skipped_for_a_stronger_one_that_can():
 
 
 def test_a_study_asks_only_for_new_neighbors_of_its_own_methods(monkeypatch, tmp_path):
-    measured = {"every 8": SimpleNamespace(value=1.5), "k 8": SimpleNamespace(value=0.8)}
+    measured = {"every 8": TokenMultiplier(1.5, parameters=10**5), "k 8": TokenMultiplier(0.8, parameters=10**5)}
     monkeypatch.setattr(neighbors, "compare", lambda folders: measured if folders == [tmp_path] else None)
     monkeypatch.setattr(neighbors, "measure_token_multipliers", lambda comparison: comparison)
-    planned = SimpleNamespace(ladders={"every 8": LADDERS[1], "k 8": LADDERS[2]})
+    planned = SimpleNamespace(ladders={"every 8": LADDERS[1], "k 8": LADDERS[2]}, parameters=10**5)
     study = SimpleNamespace(scaled_from=planned, rungs=(), methods=["every 8", "every 16"])
     assert neighbors.choose_next_methods(study, tmp_path) == ["every 4"]
+    planned.parameters = 10**10  # where the milder setting saves too few tokens
+    assert neighbors.choose_next_methods(study, tmp_path) == []
+    planned.parameters = 10**5
     study.rungs = [{}]
     assert neighbors.choose_next_methods(study, tmp_path) == []

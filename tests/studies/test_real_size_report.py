@@ -13,7 +13,8 @@ from simdist.errors import InputError
 from simdist.files.import_trust import UntrustedCodeError
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.real_size import compare_plans, list_fixed_settings
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.extrapolation import FITTED
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.figures.real_size import plot_real_size
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
@@ -83,6 +84,7 @@ def test_times_equal_the_planned_steps_times_the_measured_tokens(study, comparis
     method = label.partition(",")[0]
     [baseline] = [run.summary for run in select(study, "AdamW") if run.summary["steps"] == 8]
     multiplier = count_tokens(study, method, baseline["final_val_loss"]) / (8 * baseline["global_batch"])
+    multiplier **= FITTED.find_power(baseline["parameters"], comparison.parameters)
     scenario = select(study, method)[0].scenario
     settings = {**SMALL, "optimizer": scenario.optimizer, "accumulate": scenario.accumulate, "wire.factors": "bf16"}
     settings |= {"wire.grads": scenario.wire.grads or "bf16", **comparison.choices[label].settings}
@@ -101,15 +103,14 @@ def test_all_methods_fit_a_site_of_one_gpu_and_differences_are_stated(comparison
 
 
 @pytest.mark.slow
-def test_the_figure_draws_each_time_within_its_band(comparison):
+def test_the_figure_draws_each_time_within_its_interval(comparison):
     [axes] = plot_real_size(comparison).axes
     [line] = [line for line in axes.lines if line.get_label() == "Muon"]
     days = comparison.time_curves["Muon"][1e7] / 86400
-    multiplier = comparison.multipliers["Muon"]
     assert line.get_xydata()[0] == pytest.approx([1e7, days])
     corners = axes.collections[1].get_paths()[0].vertices
     ends = np.unique(corners[corners[:, 0] == corners[0, 0], 1])
-    assert ends == pytest.approx(np.array(multiplier.band) * days / multiplier.value)
+    assert ends == pytest.approx(np.array(comparison.find_interval("Muon")) * days / comparison.expected["Muon"].value)
 
 
 @pytest.mark.slow
@@ -150,7 +151,7 @@ def test_the_command_loads_a_users_class_only_with_trust(call, folder, compariso
     assert result["conclusion"] == comparison.conclusion
     assert Path(result["figure"]).parents[1] == Path(result["report"]).parent == folder / MODEL
     page = Path(result["report"]).read_text()
-    assert all(one.range.span in page for one in comparison.outcomes)
+    assert all(one.span in page for one in comparison.ranges)
     assert comparison.describe_own_link() in page
     assert "Mine" in Path("tables/real_size.csv").read_text()
     assert len(simdist.load(folder)) == 12
@@ -225,7 +226,7 @@ def test_a_method_whose_losses_depend_on_its_replicas_keeps_its_multiplier_on_on
     settings = {**SMALL, "mesh.shards": 2, "mesh.tensor": 1, "wire.grads": "bf16"}
     [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": 2})).values()
     methods = {"AdamW": {}, "8-bit": {"wire.grads": "int8"}}
-    multipliers = {"AdamW": TokenMultiplier(1.0), "8-bit": TokenMultiplier(0.5)}
+    multipliers = {"AdamW": TokenMultiplier(1.0, is_baseline=True), "8-bit": TokenMultiplier(0.5)}
 
     comparison = compare_plans(cluster, methods, multipliers, settings)
 

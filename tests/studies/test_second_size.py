@@ -103,8 +103,8 @@ def test_each_target_has_the_times_of_report_with_a_model(folder, comparison, mo
     assert find_second_size(stops[at]).time_curves == expected.time_curves
     lines = data["stops"][at]["lines"]
     assert data["stops"][at]["goal"].endswith(f"as scaled from {stops[at].target.goal}")
-    [alone] = [line for line in lines if "method" in line]
-    for line, method in zip([line for line in lines if line is not alone], data["links"]["methods"], strict=True):
+    alone = next(line for line in lines if "method" in line)
+    for line, method in zip([line for line in lines if "method" not in line], data["links"]["methods"], strict=True):
         curve = expected.time_curves[line["name"]]
         assert dict(line["points"]) == pytest.approx(curve, rel=1e-4)
         assert dict(method["step"]) == pytest.approx(expected.choices[line["name"]].step_seconds)
@@ -253,7 +253,7 @@ def test_the_page_switches_between_the_sizes(folder, comparison, page, tmp_path,
     page.get_by_label("Model").wait_for()
     trained = read_times()
     page.get_by_label("Model").select_option(index=1)
-    own = {label: curve[1e10] for label, curve in comparison.at_size.time_curves.items()}
+    own = {label: curve[1e10] for label, curve in comparison.at_size.race.curves.items()}
     assert read_times() == pytest.approx(own, rel=ACCURACY)
     for width in (390, 1280):
         page.set_viewport_size({"width": width, "height": 800})
@@ -266,7 +266,7 @@ def test_the_page_switches_between_the_sizes(folder, comparison, page, tmp_path,
     page.goto(f"{address}#size=gpt2-124m&bandwidth=1Gbit/s&latency=40ms&target={loss:.4g}")
     page.locator("#answer", has_text="40 ms").wait_for()
     expected = plan_at_size(folder, monkeypatch, loss, "1Gbit/s,40ms")
-    far = {label: curve[1e9] for label, curve in expected.time_curves.items()}
+    far = {label: curve[1e9] for label, curve in expected.race.curves.items()}
     assert read_times() == pytest.approx(far, rel=ACCURACY)
     assert re.search(f"as scaled from validation loss {loss:.4g} at a latency of 40 ms", page.inner_text("#conclusion"))
     test_browser.check_drawn_links(page, comparison.at_size.latency, (1e8, 1e12))

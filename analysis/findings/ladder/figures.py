@@ -22,9 +22,9 @@ from analysis.findings.ladder.outcomes import HERE, measure_multipliers
 from simdist import Scenario, StudySettings
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.real_size import add_larger_batch, compare_plans
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import MethodKind, TokenMultiplier
 from simdist.reports.compare.real_size import RealSizeComparison
-from simdist.reports.compare.rung_trends import RungMultipliers, find_trends
+from simdist.reports.compare.rung_multipliers import RungMultipliers, select_smallest
 from simdist.reports.compare.rungs import SIZE, Rung
 from simdist.reports.figures.ladder import LADDER_FIGURE, plot_multipliers
 from simdist.reports.figures.real_size import plot_real_size
@@ -42,13 +42,17 @@ def measure_rungs(losses: pd.DataFrame, study: StudySettings) -> RungMultipliers
     """Return the multipliers of each rung that has any in ``losses``, including the baseline's."""
     label = next(iter(study.methods))
     baseline = {label: TokenMultiplier(1.0, source="budgets", is_baseline=True)}
+    kinds = {method: MethodKind.read(override(study.base, own).to_dict()) for method, own in study.methods.items()}
     multipliers = {}
     for rung in expand_rungs(study):
         if measured := measure_multipliers(losses[losses.rung == rung.name], study):
             job = override(study.base, rung.study.methods[label])
             parameters = simdist.plan(job.model_copy(update={"steps": 1})).parameters
             position = {SIZE: parameters, "mesh.replicas": job.mesh.replicas}
-            multipliers[Rung(rung.name, rung.name, position, (), None)] = baseline | measured
+            multipliers[Rung(rung.name, rung.name, position, (), None)] = {
+                method: replace(multiplier, parameters=parameters, kind=kinds[method])
+                for method, multiplier in (baseline | measured).items()
+            }
     return multipliers
 
 
@@ -61,7 +65,7 @@ def plan_methods(multipliers: RungMultipliers, study: StudySettings, cluster: Sc
     for label, changes in study.methods.items():  # tuning changes only learning rates and momenta, which cost no time
         methods[label] = carry_settings(override(study.base, changes).to_dict(), cluster, batch_factor=1)
     comparison = add_larger_batch(compare_plans(cluster, methods, multipliers[largest]), cluster, methods)
-    return replace(comparison, measured_parameters=largest.parameters, trends=find_trends(multipliers, largest))
+    return replace(comparison, smaller=select_smallest(multipliers, largest))
 
 
 def main() -> None:

@@ -17,7 +17,7 @@ from analysis.findings.ladder import design
 from simdist import StudySettings
 from simdist.files.formats.markdown import format_markdown_table
 from simdist.reports.compare.loss_metrics import value_at_targets
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.studies.rungs import expand_rungs
 
 HERE = Path(__file__).parent
@@ -89,9 +89,8 @@ def main() -> None:
     for rung, multipliers in by_rung.items():
         for label, multiplier in multipliers.items():
             seeds = ", ".join(f"{value:.2f}" for value in multiplier.by_seed.values())
-            low, high = multiplier.band
-            rows.append([rung, label, multiplier.text, seeds, f"{low:.2f} to {high:.2f}"])
-    print(format_markdown_table(["Rung", "Method", "Multiplier", "Seeds", "Sensitivity band"], rows, literal=False))
+            rows.append([rung, label, multiplier.text, seeds])
+    print(format_markdown_table(["Rung", "Method", "Multiplier", "Seeds"], rows, literal=False))
     for rung, multipliers in by_rung.items():
         if deficits := measure_deficits(multipliers):
             print(f"Orth-Dion's tokens over Muon's at {rung}:", ", ".join(f"{value:.2f}" for value in deficits))

@@ -55,7 +55,7 @@ def mean_interval(values: Sequence[float]) -> Interval[float]:
     return Interval(float(result.mean), float(result.half_width), result.count)
 
 
-def mean_over_seeds(values: Any) -> Interval[Column]:
+def mean_over_seeds(values: Any, confidence: float = CONFIDENCE) -> Interval[Column]:
     """Return the mean and confidence interval over the first axis of an array of shape [seeds, ...]."""
     count = len(values)
     with np.errstate(invalid="ignore"):
@@ -65,4 +65,4 @@ def mean_over_seeds(values: Any) -> Interval[Column]:
         spread = np.std(values, axis=0, ddof=1)
     from scipy.special import stdtrit  # imported lazily: takes about 0.2 s
 
-    return Interval(mean, stdtrit(count - 1, (1 + CONFIDENCE) / 2) * spread / math.sqrt(count), count)
+    return Interval(mean, stdtrit(count - 1, (1 + confidence) / 2) * spread / math.sqrt(count), count)

@@ -5,11 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
 from simdist.reports.compare.verdict import describe_tie_cost
 from simdist.settings.units import parse_rate
 from simdist.storage.labels import join_labels, quote_label, rate_label
+
+#: A summary names at most this many choices of a tie.
+MAX_NAMED = 3
 
 
 @dataclass(frozen=True)
@@ -17,7 +21,7 @@ class Crossover:
     """A bandwidth in bit/s at which the choice with the shortest mean time changes from ``below`` to ``above``.
 
     Attributes:
-        low, high: the 95% interval, within which the two tie. An end is None if the tie is not resolved on that side.
+        low, high: the interval within which the two tie. An end is None if the tie is not resolved on that side.
         regret: the most that either choice can cost within the interval, as the logarithm of a ratio.
     """
 
@@ -87,7 +91,7 @@ class FastestRange:
 
     @property
     def is_one_site(self) -> bool:
-        """Whether one site alone is the winner."""
+        """Whether all that win or tie run on one site alone."""
         return self.labels == self.one_site
 
     @property
@@ -112,16 +116,37 @@ class FastestRange:
     def names(self) -> list[str]:
         """Labels for a chart, which shows the first that fits."""
         if self.is_tie:
-            labels = ["one site" if label in self.one_site else label for label in self.labels]
-            return [f"tie: {join_labels(labels, 'or', 3)}", "tie"]
+            if self.is_one_site:
+                return [f"one site alone: {len(self.labels)} methods tie", "one site", "tie"]
+            labels = [*dict.fromkeys("one site" if label in self.one_site else label for label in self.labels)]
+            return [f"tie: {join_labels(labels, 'or', MAX_NAMED)}", "tie"]
         return [self.labels[0], "one site"] if self.is_one_site else [self.labels[0]]
+
+
+def join_wide_ties(ranges: Sequence[FastestRange]) -> list[FastestRange]:
+    """Join neighboring ties that have the same fastest choice, if they have more choices than a summary names.
+
+    A tie on one site alone stays apart, because the choices across sites may be far slower there.
+    """
+    joined = []
+    for _, group in groupby(ranges, lambda fastest: (fastest.is_tie, fastest.is_one_site, fastest.labels[0])):
+        parts = [*group]
+        labels = tuple(dict.fromkeys(label for part in parts for label in part.labels))
+        if len(parts) > 1 and len(labels) > MAX_NAMED:
+            alone = tuple(label for label in labels if any(label in part.one_site for part in parts))
+            regret = max(part.regret for part in parts)
+            parts = [FastestRange(parts[0].low, parts[-1].high, labels, alone, regret=regret, is_joined=True)]
+        joined += parts
+    return joined
 
 
 def summarize_ranges(ranges: Sequence[FastestRange], name: Callable[[str], str] = quote_label) -> str:
     """Return ascending ranges as a phrase, such as ``Dion up to 50 Mbit/s (28 to 63), then Muon``."""
     parts = []
+    ranges = join_wide_ties(ranges)
     for fastest in ranges:
-        *others, last = map(name, fastest.labels)
+        names = [*map(name, fastest.labels)]
+        *others, last = names if len(names) <= MAX_NAMED else [names[0], f"{len(names) - 1} others"]
         who = f"a tie of {', '.join(others)} and {last}" if others else last
         parts.append(who if fastest is ranges[-1] else f"{who} up to {fastest.end_text}")
     return ", then ".join(parts)

@@ -10,7 +10,7 @@ from pydantic import Field, ValidationError
 
 from simdist.reports.compare.budgets import get_study_file
 from simdist.reports.compare.methods import Method
-from simdist.settings import PositiveFloat, Settings
+from simdist.settings import PositiveFloat, PositiveInt, Settings
 from simdist.storage.labels import join_words, quote_label
 from simdist.storage.run_reader import Run
 from simdist.storage.sweep_order import read_optional_yaml
@@ -50,6 +50,7 @@ class StudyPlan(Settings):
         ladders: by contender, the settings of its method from the mildest to the strongest, itself included.
         pipelines: the methods that average exactly, and are also planned with one stage at each site.
         tokens: the baseline's training tokens at real size.
+        parameters: the size of the real model.
         given: the user's overrides of ``cluster``, which planning respects.
         cluster: the plan's scenario. Without it, ``simdist study`` ends with an ordinary report.
     """
@@ -60,6 +61,7 @@ class StudyPlan(Settings):
     ladders: dict[str, tuple[LadderStep, ...]] = Field(default_factory=dict)
     pipelines: tuple[str, ...] = ()
     tokens: PositiveFloat | None = None
+    parameters: PositiveInt | None = None
     given: dict[str, Any] = Field(default_factory=dict)
     cluster: dict[str, Any] | None = None
 

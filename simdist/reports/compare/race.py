@@ -158,13 +158,18 @@ class Race:
             one, other = stretches[at : at + 2]
             return min(measure(one), measure(other)), len(one.leaders ^ other.leaders)
 
+        def can_join(*pair: _Stretch) -> bool:
+            """A tie on one site alone stays apart, because the choices across sites may be far slower there."""
+            alone = {all(self._ranking.names[index] in self.one_site for index in one.leaders) for one in pair}
+            return all(one.is_tie for one in pair) and len(alone) == 1
+
         # Near its margin, a lead can decide only around a simulated bandwidth, where no interpolation adds an error.
         for at in reversed(range(1, len(stretches) - 1)):
             before, brief, *after = stretches[at - 1 : at + 2]
             if after and brief.leaders < before.leaders == after[0].leaders and measure(brief) < MIN_WIN:
                 stretches[at - 1 : at + 2] = [before._replace(last=after[0].last)]
         while len(stretches) > MAX_RANGES:
-            joins = [at for at, pair in enumerate(pairwise(stretches)) if all(one.is_tie for one in pair)]
+            joins = [at for at, pair in enumerate(pairwise(stretches)) if can_join(*pair)]
             if not joins:
                 break
             at = min(joins, key=rate_join)

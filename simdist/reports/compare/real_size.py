@@ -1,38 +1,32 @@
-"""What is fastest on a planned cluster, given each method's token multiplier, and whether that holds across its band.
+"""What is fastest on a planned cluster, given each method's token multiplier.
 
-A time is the planned time per token, times the baseline's tokens, times the multiplier. No loss is predicted.
+A time is the planned time per token, times the baseline's tokens, times the multiplier that is expected at this size.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from simdist.reports.compare.answer import Answer, find_answer
 from simdist.reports.compare.carried_over import CarriedOver
 from simdist.reports.compare.conditions import Difference
+from simdist.reports.compare.extrapolation import extrapolate, find_power, measure_uncertainty_at_size
 from simdist.reports.compare.fastest_ranges import FastestRange, summarize_ranges
 from simdist.reports.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.reports.compare.link_surface import Patch
 from simdist.reports.compare.margins import Margin, export_range
-from simdist.reports.compare.multiplier_band import BAND_WIDENING, TokenMultiplier, Trend
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.race import Race
-from simdist.reports.compare.uncertainty import Readings, measure_uncertainty
-from simdist.reports.compare.verdict import describe_tie_cost
-from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days, format_digits
+from simdist.reports.compare.verdict import Uncertainty, describe_tie_cost
+from simdist.settings.units import SECONDS_PER_DAY, format_count, format_days
 from simdist.storage.labels import group_by_reason, join_labels, join_words, quote_label, rate_label
 
 #: The budget for which times are shown if the user gave none.
 DEFAULT_TOKENS = 100e9
-BAND_NOTE = (
-    f"A sensitivity band reaches from a method's multiplier, with its seeds' spread, to 1, and is widened by "
-    f"{BAND_WIDENING}× at both ends. It shows what a change of the multiplier with size would do, not how likely it is."
-)
-#: Parts of a range whose limits are within this factor are not listed separately.
-_SLIVER = 1.1
 _MAX_KEYS = 4
 
 
@@ -57,37 +51,20 @@ class Choice(NamedTuple):
     step_range: tuple[float, float] | None = None
 
 
-class Decider(NamedTuple):
-    """At ``bandwidth``, the fastest method beats ``rival`` if it needs under ``limit`` times the rival's tokens."""
-
-    rival: str
-    bandwidth: float
-    limit: float
-
-
-class Outcome(NamedTuple):
-    """What is fastest in a range at the given multipliers. Without a ``decider``, it wins across all bands."""
-
-    range: FastestRange
-    margin: Margin | None
-    decider: Decider | None
-
-
 @dataclass(frozen=True, eq=False)
 class RealSizeComparison:
     """The times of several methods to the baseline's loss on a real model and cluster.
 
     Attributes:
         choices: the plans that fit in memory, by label.
-        multipliers: by method.
+        multipliers: by method, as measured or given.
         tokens: the baseline's training tokens, or its examples; ``unit`` says which.
         bandwidth: the cluster's own, in bit/s.
         setup: the model and cluster, as heading -> text.
-        measured_parameters: the size of the model on which multipliers were measured; None if it is unknown.
         fixed_settings: method -> its settings that do not grow with the model, so that it cannot be called a winner.
         dropped_settings: method -> the keys in which it differs from the baseline in the study, but not in its plan.
         exact: the methods whose losses, and so multipliers, do not depend on the number of replicas.
-        trends: method -> how its multiplier has left its band on a ladder, so that the band cannot decide.
+        smaller: by method, the multipliers of a ladder's smallest model.
         differences: the conditions that planning could not make equal.
         notes: caveats on the plans and the multipliers.
         carried_over: method -> its study beside its plan; empty without a study.
@@ -108,10 +85,9 @@ class RealSizeComparison:
     unit: str
     bandwidth: float
     setup: Mapping[str, str] = field(default_factory=dict)
-    measured_parameters: int | None = None
     fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
     exact: Sequence[str] = ()
-    trends: Mapping[str, Trend] = field(default_factory=dict)
+    smaller: Mapping[str, TokenMultiplier] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
     carried_over: Mapping[str, CarriedOver] = field(default_factory=dict)
@@ -134,9 +110,7 @@ class RealSizeComparison:
         for method, keys in self.dropped_settings.items():
             changes.setdefault(method, []).extend(f"the plan lacks its own {key}" for key in keys[:_MAX_KEYS])
         for method, parts in self.assumed_traffic.items():
-            phrase = (
-                f"the bytes of {', '.join(parts)} depend on values that a plan lacks, so no rival can be one either"
-            )
+            phrase = f"the bytes of {', '.join(parts)} depend on values that a plan lacks"
             changes.setdefault(method, []).append(phrase)
         return {method: "; ".join(phrases) for method, phrases in changes.items() if phrases}
 
@@ -157,124 +131,106 @@ class RealSizeComparison:
         steps = multiplier * self.tokens / choice.global_batch
         return {rate: steps * seconds for rate, seconds in choice.step_seconds.items()}
 
+    @property
+    def baseline(self) -> str:
+        """The method to which the multipliers refer."""
+        return next(method for method, one in self.multipliers.items() if one.is_baseline)
+
+    @property
+    def measured_parameters(self) -> int | None:
+        """The size of the model on which the multipliers were measured; None if it is unknown."""
+        return self.multipliers[self.baseline].parameters
+
+    @cached_property
+    def expected(self) -> dict[str, TokenMultiplier]:
+        """By method, the multipliers at this size."""
+        return {method: extrapolate(one, self.parameters) for method, one in self.multipliers.items()}
+
     def get_multiplier(self, label: str) -> TokenMultiplier:
-        """Return the multiplier of a choice. One site shares that of its method."""
-        return self.multipliers[self.choices[label].method]
+        """Return the multiplier of a choice at this size. One site shares that of its method."""
+        return self.expected[self.choices[label].method]
+
+    @cached_property
+    def uncertainty(self) -> Uncertainty:
+        """That of the logarithm of the ratio of any two methods' or choices' times."""
+        sources = {label: choice.method for label, choice in self.choices.items()}
+        return measure_uncertainty_at_size(self.multipliers, self.parameters, self.smaller).add_borrowers(sources)
+
+    def find_interval(self, method: str) -> tuple[float, float]:
+        """Return the interval of a method's multiplier at this size. It has no upper end if the method misses."""
+        spreads = self.uncertainty.select([self.baseline, method])
+        multiplier = self.expected[method]
+        return multiplier.shown / math.exp(spreads[0, 1]), multiplier.value * math.exp(spreads[1, 0])
+
+    @cached_property
+    def _alone(self) -> dict[str, TimeCurve]:
+        """Seconds by bandwidth of the choices on one site that reach the loss, the fastest first."""
+        curves = self._scale_reaching(self._list_on_one_site(self.choices))
+        # A changed method cannot win, so it must not displace one that can.
+        order = sorted(curves, key=lambda label: (self._is_changed(label), min(curves[label].values())))
+        return {label: curves[label] for label in order}
 
     @cached_property
     def time_curves(self) -> dict[str, TimeCurve]:
         """Seconds by bandwidth of the methods that reach the loss, and of the fastest of them on one site."""
-        curves = self._scale_all(lambda label: self.get_multiplier(label).value)
-        # A changed method cannot win, so it must not displace one that can.
-        alone = sorted(
-            self._select(curves, is_one_site=True),
-            key=lambda label: (self.choices[label].method in self.changed_methods, min(curves[label].values())),
-        )
-        return {label: curve for label, curve in curves.items() if label not in alone[1:]}
+        slower = [*self._alone][1:]
+        return self._scale_reaching(label for label in self.choices if label not in slower)
 
     @cached_property
     def race(self) -> Race:
-        """The race of :attr:`time_curves`. A changed method's time is only a bound, like that of one that misses."""
-        measured = [label for label in self.time_curves if self.choices[label].method not in self.changed_methods]
-        curves = {label: self.time_curves[label] for label in measured or self.time_curves}
+        """The race of :attr:`time_curves`, and of the choices that tie with the fastest on one site.
+
+        A changed method's time is only a bound, like that of one that misses.
+        """
+        alone = {label: curve for label, curve in self._alone.items() if not self._is_changed(label)}
+        tied = Race(self.rates, alone, self.uncertainty).decide_at(self.bandwidth)
+        entrants = self.time_curves | {label: alone[label] for label in (tied.leaders if tied else ())}
+        curves = {label: curve for label, curve in entrants.items() if not self._is_changed(label)} or self.time_curves
         across = (label for label, choice in self.choices.items() if not choice.is_one_site and label not in curves)
         bounds = {label: self.scale_times(label, self.get_multiplier(label).shown) for label in across}
-        readings = {method: _read_multiplier(one) for method, one in self.multipliers.items()}
-        sources = {label: choice.method for label, choice in self.choices.items()}
-        uncertainty = measure_uncertainty(readings).add_borrowers(sources)
-        return Race(self.rates, curves, uncertainty, bounds, [*self._select(curves, is_one_site=True)])
+        return Race(self.rates, curves, self.uncertainty, bounds, self._list_on_one_site(curves))
 
     @cached_property
     def answer(self) -> Answer:
         """What is fastest on the cluster's own link, and by how much."""
-        baseline = next((label for label in self.choices if self.get_multiplier(label).is_baseline), None)
-        return find_answer(self.race, self.bandwidth, baseline)
+        return find_answer(self.race, self.bandwidth, self.baseline)
 
     @property
     def ranges(self) -> list[FastestRange]:
-        """What wins or ties in each range of bandwidth, at the given multipliers."""
+        """What wins or ties in each range of bandwidth."""
         return self.race.ranges
 
-    @cached_property
-    def outcomes(self) -> list[Outcome]:
-        """:attr:`ranges`, divided where the fastest choice starts or stops winning across the bands."""
-        return [
-            Outcome(part, self.race.measure_margin(part.labels, part.low, part.high), decider)
-            for whole in self.ranges
-            for part, decider in self._divide(whole)
-        ]
+    def _measure_margin(self, fastest: FastestRange) -> Margin | None:
+        return self.race.measure_margin(fastest.labels, fastest.low, fastest.high)
 
-    def _scale_all(self, get_multiplier: Callable[[str], float]) -> dict[str, TimeCurve]:
-        values = {label: get_multiplier(label) for label in self.choices}
+    def _scale_reaching(self, labels: Iterable[str]) -> dict[str, TimeCurve]:
+        values = {label: self.get_multiplier(label).value for label in labels}
         return {label: self.scale_times(label, value) for label, value in values.items() if math.isfinite(value)}
 
-    def _select(self, curves: Mapping[str, TimeCurve], is_one_site: bool) -> dict[str, TimeCurve]:
-        return {label: curve for label, curve in curves.items() if self.choices[label].is_one_site == is_one_site}
+    def _is_changed(self, label: str) -> bool:
+        return self.choices[label].method in self.changed_methods
 
-    def _divide(self, whole: FastestRange) -> Iterator[tuple[FastestRange, Decider | None]]:
-        """Decide again with the leader's method at the top of its band, and all others at the bottom."""
-        leader = whole.labels[0]
-        method = self.choices[leader].method
-        rivals = [label for label, choice in self.choices.items() if choice.method != method]
-        worst = self._scale_all(lambda label: self.get_multiplier(label).band[label not in rivals])
-        # A band does not cover a method that has changed, a trend that leaves it, or an upper bound.
-        rising = {label: trend.is_rising for label, trend in self.trends.items()}
-        falling = [label for label in rivals if rising.get(self.choices[label].method) is False]
-        unbounded = [label for label in rivals if self.get_multiplier(label).bound == "upper" or label in falling]
-        unbounded += [label for label in rivals if self.choices[label].method in self.assumed_traffic]
-        if whole.is_tie or not rivals or method in self.changed_methods or rising.get(method) or unbounded:
-            yield whole, self._find_decider(whole, unbounded or rivals, worst)
-            return
-        rest = whole
-        for won in Race(self.race.rates, {label: worst[label] for label in (leader, *rivals)}).ranges:
-            if won.labels != whole.labels or min(won.high, rest.high) < _SLIVER * max(won.low, rest.low):
-                continue
-            # A band is no interval, so its limits are only rounded.
-            low, high = (float(f"{rate:.2g}") for rate in (won.low, won.high))
-            if low > _SLIVER * rest.low:
-                before = replace(rest, high=low, end=None)
-                yield before, self._find_decider(before, rivals, worst)
-                rest = replace(rest, low=low, start=None)
-            if rest.high <= _SLIVER * max(high, won.high):
-                yield rest, None
-                return
-            yield replace(rest, high=high, end=None), None
-            rest = replace(rest, low=high, start=None)
-        yield rest, self._find_decider(rest, rivals, worst)
-
-    def _find_decider(
-        self, part: FastestRange, rivals: Collection[str], worst: Mapping[str, TimeCurve]
-    ) -> Decider | None:
-        """Return the closest of the rivals that can win within the bands, on the own link or in a range's middle."""
-        middle = float(f"{math.sqrt(part.low * part.high):.2g}")
-        rate = self.bandwidth if part.low <= self.bandwidth <= part.high else middle
-
-        def estimate(label: str, multiplier: float = 1.0) -> float:
-            return float(interpolate_seconds(self.scale_times(label, multiplier), [rate])[0])
-
-        def rank(label: str) -> tuple[bool, float]:
-            multiplier = self.get_multiplier(label)
-            is_beaten = interpolate_seconds(worst[label], [rate])[0] > interpolate_seconds(worst[leader], [rate])[0]
-            return bool(is_beaten), estimate(label, multiplier.shown)
-
-        leader = part.labels[0]
-        rival = min(rivals, key=rank, default=None)
-        return None if rival is None else Decider(rival, rate, estimate(rival) / estimate(leader))
+    def _list_on_one_site(self, labels: Iterable[str]) -> list[str]:
+        return [label for label in labels if self.choices[label].is_one_site]
 
     @property
     def goal(self) -> str:
         """What the times lead to, as a phrase."""
-        baseline = next(label for label, one in self.multipliers.items() if one.is_baseline)
-        return f"{quote_label(baseline)}'s loss after {format_count(self.tokens)} {self.unit}"
+        return f"{quote_label(self.baseline)}'s loss after {format_count(self.tokens)} {self.unit}"
 
     @property
     def extrapolation(self) -> str:
-        """A sentence on how far the measured multipliers are carried; empty if their size is unknown."""
+        """Sentences on how the measured multipliers are carried to this size; empty if their size is unknown."""
         if not self.measured_parameters:
             return ""
-        factor = float(f"{self.parameters / self.measured_parameters:.2g}")
-        size = format_count(self.measured_parameters)
-        return f"Multipliers were measured at {size} parameters, and {self.model} has {factor:,.10g} times as many."
+        text = f"Token multipliers were measured at {format_count(self.measured_parameters)} parameters"
+        if self.measured_parameters == self.parameters:
+            return f"{text}, the size of {self.model}."
+        text += f", and {self.model} has {format_count(self.parameters)}."
+        if (power := find_power(self.multipliers[self.baseline], self.parameters)) < 1:
+            text += f" They tend toward 1 as a model grows, so each is raised to the power of {power:.2f}."
+        sources = "published runs and the study's ladder" if self.smaller else "published runs"
+        return f"{text} The {self.uncertainty.name}s include the error of that step, as measured on {sources}."
 
     @property
     def token_note(self) -> str:
@@ -297,36 +253,32 @@ class RealSizeComparison:
 
     @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede the verdict: unequal conditions, layouts, changed methods, and trends."""
+        """The sentences that precede the verdict: unequal conditions, layouts, and changed methods."""
         notes = [difference.describe("--set") for difference in self.differences]
         layouts = {method: text for method, one in self.carried_over.items() if (text := one.describe_layout())}
         notes += [f"For {join_labels(methods, limit=4)}, {text}." for text, methods in group_by_reason(layouts).items()]
         for change, methods in group_by_reason(self.changed_methods).items():
             notes.append(f"The plan is not what was measured, so {join_labels(methods)} cannot be a winner: {change}.")
-        for method, trend in self.trends.items():
-            notes.append(
-                f"The multiplier of {quote_label(method)} {'rose' if trend.is_rising else 'fell'} from "
-                f"{trend.smaller.text} at {format_count(trend.parameters)} parameters to "
-                f"{self.multipliers[method].text} at the largest rung. That trend leaves its band."
-            )
         return notes
 
-    def describe_outcome(self, outcome: Outcome) -> tuple[str, str]:
-        """Return the name of what is fastest, and whether it is the winner or which multiplier decides."""
-        leader = outcome.range.labels[0]
-        margin = f" It is {outcome.margin.describe()}." if outcome.margin else ""
-        if outcome.range.is_tie:
-            return join_words([*map(self._name, outcome.range.labels)], limit=3), f"tie; {outcome.range.tie_cost}."
-        if (decider := outcome.decider) is None:
-            return self._name(leader), f"is the winner across the bands.{margin}"
-        lead = "is fastest with these multipliers"
-        if outcome.range.undecided:
-            others = join_labels(outcome.range.undecided, "or", 3)
-            return self._name(leader), f"is fastest of those whose tokens are known; {others} may be faster.{margin}"
-        rival = self._name(decider.rival)
-        needed = format_digits(self.get_multiplier(leader).shown / decider.limit)
-        reversal = f"At {rate_label(decider.bandwidth)}, {rival} would be faster with a multiplier below {needed}×"
-        return self._name(leader), f"{lead}.{margin} {reversal}; it has {self.get_multiplier(decider.rival).text}."
+    def describe_range(self, fastest: FastestRange) -> tuple[str, str]:
+        """Return the name of what is fastest in a range, and the rest of a statement on its lead."""
+        if fastest.is_tie:
+            return join_words([*map(self._name, fastest.labels)], limit=3), f"tie; {fastest.tie_cost}."
+        text = f"is fastest{self._proviso}."
+        if fastest.undecided:
+            others = join_labels(fastest.undecided, "or", 3)
+            text = f"is fastest of those whose tokens are known; {others} may be faster."
+        if margin := self._measure_margin(fastest):
+            text += f" It is {margin.describe()}."
+        return self._name(fastest.labels[0]), text
+
+    @property
+    def _proviso(self) -> str:
+        """A clause on what a verdict assumes beyond its intervals."""
+        is_given = any(not one.parameters for one in self.multipliers.values())
+        assumed = ["token multipliers"] * is_given + ["assumed bytes"] * bool(self.assumed_traffic)
+        return f", if the {' and the '.join(assumed)} hold" if assumed else ""
 
     def _name(self, label: str) -> str:
         choice = self.choices[label]
@@ -347,10 +299,8 @@ class RealSizeComparison:
 
         names = join_words([*map(self._name, leaders)])
         verb = "tie" if len(leaders) > 1 else "is fastest"
-        is_certain = any(one.range.low <= rate <= one.range.high and one.decider is None for one in self.outcomes)
-        condition = "" if is_certain else ", if the token multipliers hold"
         place = f"{rate_label(rate)} and {self.batch_text}"
-        text = f"At {place}, {names} {verb} for {self.model}{condition}: {describe_time(order[0])}"
+        text = f"At {place}, {names} {verb} for {self.model}{self._proviso}: {describe_time(order[0])}"
         if rivals := [label for label in order if label not in leaders]:
             text += f", against {describe_time(rivals[0])} for {self._name(rivals[0])}"
         if verdict.is_tie:
@@ -382,13 +332,11 @@ class RealSizeComparison:
     @property
     def conclusion(self) -> str:
         """The verdict as lines of text."""
-        width = max(len(one.range.span) for one in self.outcomes)
-        rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
+        width = max(len(one.span) for one in self.ranges)
+        rows = [f"  {one.span:{width}}  {' '.join(self.describe_range(one))}" for one in self.ranges]
         lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
         verdict = [self.describe_own_link(), *self.omissions, lead, *rows, self.batch_note]
-        return "\n".join(
-            filter(None, [self.token_note, *self.condition_notes, *verdict, self.extrapolation, BAND_NOTE])
-        )
+        return "\n".join(filter(None, [self.token_note, *self.condition_notes, *verdict, self.extrapolation]))
 
     def __repr__(self) -> str:
         return self.conclusion
@@ -413,21 +361,21 @@ class RealSizeComparison:
                 for method, one in self.carried_over.items()
             },
             "larger_batch": self.larger_batch and self.larger_batch._export_ranges(),
-            "trends_leaving_band": {
-                method: "rising" if one.is_rising else "falling" for method, one in self.trends.items()
-            },
-            "fastest": [
-                {
-                    **export_range(fastest, margin),
-                    "wins_across_bands": decider is None,
-                    "decider": decider and decider._asdict(),
-                }
-                for fastest, margin, decider in self.outcomes
-            ],
+            "fastest": [export_range(one, self._measure_margin(one)) for one in self.ranges],
             "crossovers": [one.to_dict() for one in self.race.crossovers],
-            "multipliers": {method: _export_multiplier(one) for method, one in self.multipliers.items()},
+            "multipliers": {method: self._export_multiplier(method) for method in self.multipliers},
             "plans": {label: self._export_choice(label) for label in self.choices},
             "notices": [*self.notes],
+        }
+
+    def _export_multiplier(self, method: str) -> dict[str, Any]:
+        measured = self.multipliers[method]
+        data = {key: value for key, value in asdict(measured).items() if key != "kind"}
+        return data | {
+            "value": None if measured.bound else measured.value,
+            "by_seed": {str(seed): _finite(value) for seed, value in measured.by_seed.items()},
+            "at_size": None if measured.bound else self.expected[method].value,
+            "interval_at_size": [*map(_finite, self.find_interval(method))],
         }
 
     def _export_ranges(self) -> dict[str, Any]:
@@ -446,23 +394,6 @@ class RealSizeComparison:
 
 def _format_span(*seconds: float) -> str:
     return " to ".join(f"{float(f'{one / SECONDS_PER_DAY:.3g}'):,g}" for one in seconds)
-
-
-def _read_multiplier(multiplier: TokenMultiplier) -> Readings:
-    """Return the logarithms of a multiplier by seed. Those that the user gave count as exact."""
-    if not multiplier.by_seed:
-        return Readings({0: 0.0}, None)
-    logs = {seed: math.log(value) for seed, value in multiplier.by_seed.items()}
-    limits = dict.fromkeys(logs, math.log(multiplier.shown)) if multiplier.bound == "lower" else None
-    return Readings(logs, tuple(logs.items()), limits, multiplier.source == "curves", multiplier.overshoot)
-
-
-def _export_multiplier(multiplier: TokenMultiplier) -> dict[str, Any]:
-    return asdict(multiplier) | {
-        "value": None if multiplier.bound else multiplier.value,
-        "by_seed": {str(seed): _finite(value) for seed, value in multiplier.by_seed.items()},
-        "band": [*map(_finite, multiplier.band)],
-    }
 
 
 def _finite(value: float) -> float | None:

@@ -23,7 +23,7 @@ from simdist.reports.compare.loss_metrics import (
     round_target_up,
 )
 from simdist.reports.compare.methods import Method
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import MethodKind, TokenMultiplier
 from simdist.reports.compare.run_conditions import count_batches
 from simdist.storage.batch_sizes import read_mean_batch_size
 from simdist.storage.run_reader import Run
@@ -45,7 +45,10 @@ def measure_token_multipliers(comparison: Comparison) -> dict[str, TokenMultipli
     multipliers = {method.label: _measure(method, tokens, target, baseline_tokens) for method in comparison.shown}
     # The baseline keeps its seeds' own values, with which a rival's are paired.
     by_seed = _measure(baseline, tokens, target, baseline_tokens).by_seed
-    return multipliers | {baseline.label: TokenMultiplier(1.0, by_seed, _get_source(baseline), is_baseline=True)}
+    multipliers[baseline.label] = TokenMultiplier(1.0, by_seed, _get_source(baseline), is_baseline=True)
+    parameters = baseline.runs[0].summary.get("parameters") or None
+    kinds = {method.label: MethodKind.read(method.runs[0].scenario) for method in (*comparison.shown, baseline)}
+    return {label: replace(one, parameters=parameters, kind=kinds[label]) for label, one in multipliers.items()}
 
 
 def get_baseline(comparison: Comparison) -> Method:

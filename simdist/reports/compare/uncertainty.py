@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import combinations
+from statistics import NormalDist
 from typing import Any
 
 import numpy as np
@@ -98,40 +99,45 @@ def is_read_mid_schedule(run: Run) -> bool:
     return not run.budgets and bool(decays or run.launched or run.imported)
 
 
-def measure_uncertainty(readings: Mapping[str, Readings], usual: float = USUAL_STEP_DIFFERENCE) -> Uncertainty:
+def measure_uncertainty(
+    readings: Mapping[str, Readings], usual: float = USUAL_STEP_DIFFERENCE, confidence: float = CONFIDENCE
+) -> Uncertainty:
     """Return the uncertainty between each two methods, in the shape of their readings.
 
     Args:
         usual: the half-width that is assumed for a single seed. Other runs may spread more, so it has no coverage.
+        confidence: the coverage of the other half-widths.
     """
     values = [*readings.values()]
     shape = np.shape(values[0].mean) if values else ()
     half_widths = np.zeros((len(values), len(values), *shape))
     overshoots = np.zeros_like(half_widths)
     for (row, one), (column, other) in combinations(enumerate(values), 2):
-        half_widths[row, column] = half_widths[column, row] = _measure_pair(one, other, usual)
+        half_widths[row, column] = half_widths[column, row] = _measure_pair(one, other, usual, confidence)
         if one.training != other.training:  # equal losses need equally many steps, however many those are
             overshoots[row, column] = other.overshoot
             overshoots[column, row] = one.overshoot
-    coverage = CONFIDENCE if all(len(one.by_seed) > 1 for one in values) else None
+    coverage = confidence if all(len(one.by_seed) > 1 for one in values) else None
     return Uncertainty({label: index for index, label in enumerate(readings)}, half_widths, coverage, overshoots)
 
 
-def _measure_pair(one: Readings, other: Readings, usual: float) -> Column:
+def _measure_pair(one: Readings, other: Readings, usual: float, confidence: float) -> Column:
     is_same = one.training == other.training
     with np.errstate(invalid="ignore"):
         if one.by_seed.keys() == other.by_seed.keys():
-            spread = _measure_spread(one.bounds - other.bounds, 0.0 if is_same else usual)
+            spread = _measure_spread(one.bounds - other.bounds, 0.0 if is_same else usual, confidence)
         else:
-            spread = np.hypot(_measure_spread(one.bounds, usual), _measure_spread(other.bounds, usual))
-    return np.asarray(np.hypot(spread, 0.0 if is_same else np.maximum(one.reading_error, other.reading_error)))
+            spread = np.hypot(*(_measure_spread(readings.bounds, usual, confidence) for readings in (one, other)))
+    narrowing = NormalDist().inv_cdf((1 + confidence) / 2) / NormalDist().inv_cdf((1 + CONFIDENCE) / 2)
+    reading_error = 0.0 if is_same else narrowing * np.maximum(one.reading_error, other.reading_error)
+    return np.asarray(np.hypot(spread, reading_error))
 
 
-def _measure_spread(by_seed: Column, usual: float) -> Column:
+def _measure_spread(by_seed: Column, usual: float, confidence: float) -> Column:
     """Return the half-width of the mean's interval. It is zero where the mean is infinite, which decides by itself."""
     if len(by_seed) == 1:
         return np.full(by_seed.shape[1:], usual)
-    return np.asarray(np.nan_to_num(mean_over_seeds(by_seed).half_width))
+    return np.asarray(np.nan_to_num(mean_over_seeds(by_seed, confidence).half_width))
 
 
 def decide_readings(readings: Mapping[str, Readings]) -> Ranking:

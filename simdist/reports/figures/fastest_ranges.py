@@ -8,7 +8,7 @@ from typing import Any
 
 from matplotlib.axes import Axes
 
-from simdist.reports.compare.fastest_ranges import Crossover, FastestRange
+from simdist.reports.compare.fastest_ranges import Crossover, FastestRange, join_wide_ties
 from simdist.reports.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.reports.figures.print_width import estimate_text_share, get_text_capacity
 from simdist.reports.figures.style import ONE_SITE_LINE, REFERENCE_LINE, TEXT_BOX, LineStyle, wrap_label
@@ -33,6 +33,7 @@ def get_range_color(fastest: FastestRange, styles: Mapping[str, LineStyle]) -> s
 
 def shade_ranges(axes: Axes, ranges: Sequence[FastestRange], styles: Mapping[str, LineStyle]) -> int:
     """Shade each range, write the limits above the axes, and return how many rows those take."""
+    ranges = join_wide_ties(ranges)
     for fastest in ranges:
         shade: Any = {"facecolor": get_range_color(fastest, styles), "linewidth": 0, "zorder": 0}
         axes.axvspan(fastest.low, fastest.high, alpha=0.09, gid="range", **shade)

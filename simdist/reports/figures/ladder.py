@@ -11,8 +11,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from simdist.reports.compare.comparison import Comparison
-from simdist.reports.compare.multiplier_band import TokenMultiplier
-from simdist.reports.compare.rung_trends import RungMultipliers, measure_rung_multipliers
+from simdist.reports.compare.multiplier import TokenMultiplier
+from simdist.reports.compare.rung_multipliers import RungMultipliers, measure_rung_multipliers
 from simdist.reports.compare.rungs import Rung, format_position, list_series
 from simdist.reports.compare.token_multipliers import get_baseline
 from simdist.reports.figures.report_figure import ReportFigure

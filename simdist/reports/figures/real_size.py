@@ -1,4 +1,4 @@
-"""Time against bandwidth at real size, with each method's sensitivity band."""
+"""Time against bandwidth at real size, with the interval of each method's tokens."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
         days = interpolate_seconds(comparison.scale_times(label, 1 / SECONDS_PER_DAY), dense)
         multiplier = comparison.get_multiplier(label)
         look = styles[label].keywords(markevery=np.isin(dense, rates)) if label in styles else {**ONE_SITE_LINE}
-        low, high = multiplier.band
+        low, high = comparison.find_interval(comparison.choices[label].method)
         if multiplier.bound:
             look["alpha"] = NEAR_MISS_OPACITY
         if math.isinf(high):
@@ -87,7 +87,7 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
     set_log_ticks(axes.yaxis, bottom, top, plain_number)
     axes.set_ylabel(wrap_label(f"Planned days for {comparison.model} to {comparison.goal} (log scale)", 42))
     shade_ranges(axes, [replace(one, low=max(one.low, start)) for one in comparison.ranges if one.high > start], styles)
-    entries.append((Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), "sensitivity band"))
+    entries.append((Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), comparison.uncertainty.name))
     if omitted := sum(not choice.is_one_site for choice in comparison.choices.values()) - len(styles):
         entries.append((Patch(visible=False), f"{omitted} more in the table"))
     add_legend_above(figure, entries)

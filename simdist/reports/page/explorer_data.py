@@ -189,13 +189,12 @@ def _describe_planned_stop(comparison: Comparison, planned: Sequence[str]) -> di
         for label in labels
     ]
     methods = [*plans.multipliers]
-    assert race.uncertainty is not None
     return {
         "goal": f"{plans.goal}, as scaled from {choose_reference(comparison)[0].goal}",
         "lines": lines,
         "reference": choose_reference_method(comparison),
-        "uncertainty": _describe_uncertainty(methods, race.uncertainty.select(methods)),
-        "interval": race.uncertainty.name,
+        "uncertainty": _describe_uncertainty(methods, plans.uncertainty.select(methods)),
+        "interval": plans.uncertainty.name,
     }
 
 

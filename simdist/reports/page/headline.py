@@ -106,7 +106,7 @@ def describe_scale(comparison: Comparison) -> list[str]:
         return [text]
     if (planned := find_second_size(comparison)) and planned.ranges:
         cluster = f"{planned.model} on {planned.caption}, with {planned.batch_text}"
-        answer = f"For {cluster}, the same token multipliers make the fastest {planned.list_fastest()}."
+        answer = f"For {cluster}, the fastest is {planned.list_fastest()}."
         return [" ".join([text, *planned.condition_notes, answer])]
     options = shlex.join((read_study_plan(runs) or StudyPlan()).options) or "--model llama3-8b --link 1Gbit/s,30ms"
     return [f"{text} At real size:\n  simdist report {comparison.source} {options}"]

@@ -25,7 +25,6 @@ from simdist.reports.compare.comparison import Alternative, Comparison, compare
 from simdist.reports.compare.margins import export_range
 from simdist.reports.compare.missed_targets import list_misses
 from simdist.reports.compare.one_site import OneSiteReference
-from simdist.reports.compare.real_size import BAND_NOTE
 from simdist.reports.compare.second_size import find_second_size
 from simdist.reports.compare.target_stops import choose_target_stops
 from simdist.reports.compare.timings import list_bandwidths
@@ -330,7 +329,6 @@ def _render(
         build_headline_table=build_headline_table,
         stops=stops,
         find_second_size=find_second_size,
-        band_note=BAND_NOTE,
         lead=next((name for name in _LEAD_FIGURES if name in images), None),
         details=build_tables(comparison, used),
         figures=figures,

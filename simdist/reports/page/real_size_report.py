@@ -11,7 +11,8 @@ from simdist.errors import InputError
 from simdist.files.folder_format import dump_settings
 from simdist.reports.compare.carried_over import TrainingScale
 from simdist.reports.compare.interpolation import interpolate_seconds
-from simdist.reports.compare.real_size import BAND_NOTE, RealSizeComparison
+from simdist.reports.compare.multiplier import TokenMultiplier
+from simdist.reports.compare.real_size import RealSizeComparison
 from simdist.reports.compare.verdict import Bound
 from simdist.reports.figures.fastest_ranges import get_range_color
 from simdist.reports.figures.print_width import drawing_for_width, fit_to_width
@@ -45,7 +46,7 @@ _PLAIN_SCALES = ((1.0, ""),)
 
 
 def build_real_size_table(comparison: RealSizeComparison) -> Table:
-    """Tabulate each choice's multiplier, band and bytes, and its days at three bandwidths."""
+    """Tabulate each choice's multiplier with its interval, its bytes, and its days at three bandwidths."""
     rates = [factor * comparison.bandwidth for factor in _TABLE_FACTORS]
     days = {}
     for label in comparison.choices:
@@ -55,17 +56,16 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
     rows: list[list[Cell | str]] = []
     for (label, choice), *texts in zip(comparison.choices.items(), *columns, strict=True):
         multiplier = comparison.get_multiplier(label)
-        is_bound = math.isinf(multiplier.value)
-        low, high = multiplier.band
-        band = "–" if multiplier.is_baseline else f"from {low:.2f}" if is_bound else f"{low:.2f} to {high:.2f}"
+        low, high = comparison.find_interval(choice.method)
+        interval = "–" if low == high else f"from {low:.2f}" if math.isinf(high) else f"{low:.2f} to {high:.2f}"
         sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
         times = [
             Cell(sign + text.strip(), None if sign else one, exported=sign + format_short(one))
             for text, one in zip(texts, days[label], strict=True)
         ]
-        factor = Cell(multiplier.text, None if sign else multiplier.value)
-        rows.append([label, factor, Cell(band), build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES), *times])
-    header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
+        sent = build_quantity_cell(choice.slow_link_bytes, SIZE_SCALES)
+        rows.append([label, _build_multiplier_cell(multiplier), Cell(interval), sent, *times])
+    header = ["method", "multiplier", comparison.uncertainty.name, "bytes", *map(rate_label, rates)]
     title = f"Token multipliers, slow-link bytes per step, and planned days to {comparison.goal}"
     return Table("real_size", title, header, rows)
 
@@ -81,13 +81,15 @@ def build_answer_table(comparison: RealSizeComparison) -> Table:
         high = lead.high or lead.low
         interval = f" ({format_digits(lead.low)}–{format_digits(high)})" if lead.low < high else ""
         factor = Cell(f"{format_digits(lead.factor)}×{interval}", lead.factor, lead.low, lead.high)
-        tokens = Cell(multiplier.text, None if multiplier.bound else multiplier.value)
-        rows.append([label, tokens, Cell(format_short(days), days).mark_bound(bound)])
+        rows.append([label, _build_multiplier_cell(multiplier), Cell(format_short(days), days).mark_bound(bound)])
         rows[-1].append(Cell("–") if label == answer.fastest else factor.mark_bound(lead.bound))
-    assert comparison.race.uncertainty is not None
-    name = comparison.race.uncertainty.name
+    name = comparison.uncertainty.name
     title = f"At {rate_label(comparison.bandwidth)}: token multipliers, days, and the lead of the fastest ({name})"
     return Table("answer", title, ["method", "tokens", "days", "lead"], rows)
+
+
+def _build_multiplier_cell(multiplier: TokenMultiplier) -> Cell:
+    return Cell(multiplier.text, None if multiplier.bound else multiplier.value)
 
 
 def format_fastest_scenario(comparison: RealSizeComparison) -> str:
@@ -100,14 +102,15 @@ def format_fastest_scenario(comparison: RealSizeComparison) -> str:
 
 def list_real_size_tables(comparison: RealSizeComparison) -> list[Table]:
     """Return the table of times and, if the multipliers come from a study, that study beside the plan."""
-    rows: list[list[Cell | str]] = [
-        [method, source, *(Cell("–" if value is None else format_count(value), value) for value in scale)]
-        for method, carried in comparison.carried_over.items()
-        for source, scale in (("study", carried.study), ("plan", carried.plan))
-    ]
+    rows: list[list[Cell | str]] = []
+    for method, carried in comparison.carried_over.items():
+        study = "study", carried.study, comparison.multipliers[method]
+        for source, scale, multiplier in study, ("plan", carried.plan, comparison.expected[method]):
+            counts = [Cell("–" if value is None else format_count(value), value) for value in scale]
+            rows.append([method, source, *counts, _build_multiplier_cell(multiplier)])
     title = "What was carried over: training to the baseline's loss in the study and in the plan"
     note = "Compression is the bytes of a 16-bit all-reduce in every step, over the bytes between replicas."
-    table = Table("carried_over", title, ["method", "source", *TrainingScale._fields], rows, note)
+    table = Table("carried_over", title, ["method", "source", *TrainingScale._fields, "tokens"], rows, note)
     return [build_real_size_table(comparison), *([table] if rows else [])]
 
 
@@ -127,7 +130,8 @@ def write_real_size_report(
         figure = plot_real_size(comparison)
     if figure_width is not None:
         fit_to_width(figure, figure_width)
-    drawn = ReportFigure(FIGURE, "Time against bandwidth", BAND_NOTE, figure)
+    caption = f"Lower is faster. A band is the {comparison.uncertainty.name} of a method's tokens over the baseline's."
+    drawn = ReportFigure(FIGURE, "Time against bandwidth", caption, figure)
     rendered = render_figures([drawn])
     text = load_template("real_size.html.j2").render(
         comparison=comparison,

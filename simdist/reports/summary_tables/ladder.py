@@ -9,8 +9,8 @@ from typing import Any
 
 from simdist.reports.compare.comparison import Comparison
 from simdist.reports.compare.confidence_intervals import mean_interval
-from simdist.reports.compare.multiplier_band import TokenMultiplier
-from simdist.reports.compare.rung_trends import measure_rung_multipliers
+from simdist.reports.compare.multiplier import TokenMultiplier
+from simdist.reports.compare.rung_multipliers import measure_rung_multipliers
 from simdist.reports.compare.rungs import Rung
 from simdist.reports.compare.token_multipliers import get_baseline
 from simdist.reports.summary_tables.base import Cell, Table, mean_cell

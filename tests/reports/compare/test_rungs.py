@@ -9,8 +9,8 @@ import pytest
 import simdist
 from simdist.errors import InputError
 from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.multiplier_band import TokenMultiplier
-from simdist.reports.compare.rung_trends import find_trends, measure_rung_multipliers, select_rung
+from simdist.reports.compare.multiplier import TokenMultiplier
+from simdist.reports.compare.rung_multipliers import select_rung, select_smallest
 from simdist.reports.compare.rungs import SIZE, Rung, list_series, split_rungs
 from simdist.reports.figures.ladder import draw_ladder, plot_multipliers
 from simdist.reports.figures.style import line_styles
@@ -119,28 +119,14 @@ def test_the_ticks_of_the_figure_suit_the_range_of_the_multipliers(multiplier, t
     assert [tick for tick in axes.get_yticks() if low <= tick <= high] == pytest.approx(ticks)
 
 
-@pytest.mark.parametrize(
-    ("multipliers", "expected"),
-    [
-        ([2.0, 1.5, 1.1], None),
-        ([1.2, 1.25, 1.3], None),
-        ([1.2, 1.3, 1.4], (64, True)),
-        ([2.0, 1.1, 1.3], (256, True)),
-        ([0.6, 0.8, 1.05], None),
-        ([0.9, 0.8, 0.75], (64, False)),
-        ([1.5, 1.0, 0.85], (256, False)),
-    ],
-)
-def test_a_trend_leaves_the_band_of_a_smaller_size(write_sizes, tmp_path, multipliers, expected):
-    write_sizes(
-        {width: {"AdamW": 0.01, "Dion": 0.01 / one} for width, one in zip((8, 16, 32), multipliers, strict=True)}
-    )
-    study = compare([tmp_path], target=3.0)
-    rung = select_rung(study, replicas=2).rung
-    assert rung.label == "width 32"
-    found = find_trends(measure_rung_multipliers(study), rung)
-    trends = {label: (one.parameters, one.is_rising) for label, one in found.items()}
-    assert trends == ({"Dion": expected} if expected else {})
+def test_the_smallest_rung_differs_from_the_chosen_one_only_in_size():
+    rungs = {
+        (size, replicas): Rung(f"{size},{replicas}", "", {SIZE: size, "mesh.replicas": replicas}, (), None)
+        for size, replicas in [(16, 2), (4, 4), (2, 2), (8, 2), (32, 2)]
+    }
+    multipliers = {rung: {"Dion": TokenMultiplier(size)} for (size, _), rung in rungs.items()} | {rungs[2, 2]: {}}
+    assert select_smallest(multipliers, rungs[32, 2]) == {"Dion": TokenMultiplier(8)}
+    assert select_smallest(multipliers, rungs[8, 2]) == {}
 
 
 @pytest.mark.parametrize(("replicas", "expected"), [(1, 2), (3, 2), (5, 8), (64, 8)])

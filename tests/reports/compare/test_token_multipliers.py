@@ -33,8 +33,8 @@ def test_curves_count_the_global_batch_and_average_seeds_geometrically(write_met
     muon = measured["muon"]
     assert muon.by_seed == pytest.approx({0: 3 * 0.5, 1: 3 * 0.2})
     assert (muon.value, muon.source, muon.bound) == (pytest.approx(math.sqrt(0.9)), "curves", None)
-    assert muon.band == pytest.approx((0.6 / 1.1, 1.5 * 1.1))
-    assert (measured["adamw"].value, measured["adamw"].band) == (1, (1, 1))
+    assert measured["adamw"].value == 1
+    assert muon.kind != measured["adamw"].kind
     assert measured["adamw"].by_seed == pytest.approx({0: 1, 1: 1})
 
 

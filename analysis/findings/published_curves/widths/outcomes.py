@@ -16,7 +16,7 @@ from analysis.findings.published_curves.curves import read_curves
 from analysis.findings.published_curves.published import CITED
 from analysis.findings.published_curves.widths import design
 from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.compare.multiplier_band import TokenMultiplier
+from simdist.reports.compare.multiplier import TokenMultiplier
 
 HERE = Path(__file__).parent
 #: The published multipliers by divisor, for the loss that Muon has after each share of its run.
@@ -56,17 +56,6 @@ def list_rows(share: float) -> list[list[str]]:
     return rows
 
 
-def check_bands(share: float) -> list[bool]:
-    """Return whether a report's sensitivity band contains the published value, for each finite multiplier."""
-    contained = []
-    for label, width, (divisor, published) in product(design.CONVENTIONS, design.WIDTHS, PUBLISHED[share].items()):
-        multiplier = measure_multiplier(width, label, divisor, share)
-        if math.isfinite(multiplier.value):
-            low, high = multiplier.band
-            contained.append(low <= published <= high)
-    return contained
-
-
 def main() -> None:
     """Print the table of each target, and the seeds' multipliers."""
     argparse.ArgumentParser(description=__doc__).parse_args()
@@ -74,8 +63,6 @@ def main() -> None:
     for share in PUBLISHED:
         print(f"To the loss that Muon has after {share:.0%} of its run:")
         print(format_markdown_table(header, list_rows(share), literal=False), end="\n\n")
-        contained = check_bands(share)
-        print(f"A report's band contains the published value in {sum(contained)} of {len(contained)} cases.\n")
     for label, divisor, width in product(design.CONVENTIONS, conventions.DIVISORS, design.WIDTHS):
         seeds = measure_multiplier(width, label, divisor, 0.5).by_seed.values()
         print(f"{label}, d/{divisor}, width {width}, after 50%: {', '.join(f'{value:.2f}' for value in seeds)}")

@@ -47,7 +47,7 @@ function shadeRanges(ranges, locate) {
     const strip = { ...area, ysizemode: "pixel", yanchor: 1, y1: STRIP }, tie = { ...strip, fillcolor: "white", line: { color: "#999", width: 1, dash: "dot" } };
     shapes.push({ ...area, name: "range", fillcolor: `${color}17` }, isTie ? tie : { ...strip, fillcolor: `${color}40` });
     if (start?.low && start.high) shapes.push({ ...tie, name: "interval", x0: start.low, x1: start.high });
-    const labels = choices.map(({ name, method }) => isTie && method ? "one site" : name);
+    const labels = [...new Set(choices.map(({ name, method }) => isTie && method ? "one site" : name))];
     const names = isTie ? [`tie: ${listNames(labels, "disjunction")}`, "tie"] : [...labels, ...choices[0].method ? ["one site"] : []];
     const fits = Math.max(2, Math.floor((locate(high) - locate(low)) / CHARACTER));
     const wrapped = names.map(name => name.match(new RegExp(`\\S.{0,${Math.min(fits, 36) - 1}}(?=\\s|$)|\\S+`, "gu")));
@@ -98,7 +98,8 @@ function plotTimes(box, race, { goal, isPlanned, crossovers, selected, shown: ra
     rings.push({ text: `${below}: ${text}`, color, above });
   }
   traces.push(...race.choices.filter(choice => !drawn.includes(choice)).map(({ name }) => ({ name: literal(`${name}: not reached`), uid: uid(name), x: [rates[0]], y: [null], mode: "none" })));
-  for (const choice of drawn.filter(({ method }) => method)) {
+  // Of the choices on one site, the first is the fastest.
+  for (const choice of drawn.filter(({ method }) => method).slice(0, 1)) {
     traces.push(...draw(choice.name, "alone", choice, { line: { color: "#999", width: 4 }, marker: { color: "#999", size: 1 }, opacity: 0.7 }));
     values.push(traces.at(-2).y.at(-1));  // its speedup on slow links would flatten the other lines
   }

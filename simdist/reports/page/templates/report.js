@@ -178,8 +178,8 @@ function showAnswer() {
   const where = rate > 0 ? ` at ${namesLatency ? describeLink(link) : format(RATES, rate)}${alternative ? `, ${alternative.name}` : ""}` : "";
   const obstacle = stop.obstacle ?? (links ? `Times change too abruptly${where} to be interpolated. simdist report --link simulates that link.`
     : `Other assumptions are simulated only ${rates.length > 1 ? "from" : "at"} ${[...new Set([rates[0], rates.at(-1)])].map(one => format(RATES, one)).join(" to ")}.`);
-  const holds = isPlanned && verdict ? ` That holds for ${model.name} if the token multipliers do.` : "";
-  find("answer").replaceChildren(...verdict ? [...stateAnswer(verdict, stop.goal, where), holds, verdict.leaders.length ? explainStep(verdict, links, link) : ""] : [obstacle]);
+  const planned = isPlanned && verdict ? ` That is planned for ${model.name}.` : "";
+  find("answer").replaceChildren(...verdict ? [...stateAnswer(verdict, stop.goal, where), planned, verdict.leaders.length ? explainStep(verdict, links, link) : ""] : [obstacle]);
   const table = find("link").querySelector("table");
   table.tBodies[0].replaceChildren(...verdict ? tabulateChoices(verdict, links, link) : []);
   table.hidden = !verdict || !(links || rates.length > 1);

@@ -74,8 +74,10 @@ function listStretches(points) {
     const interrupts = after && brief.names.size && isWithin(brief, before) && isWithin(before, after) && isWithin(after, before);
     if (interrupts && points[brief.last].rate / points[brief.first].rate < data.ranges.minWin) stretches.splice(at - 1, 3, { ...before, last: after.last });
   }
+  const isAlone = ({ first, names }) => [...names].every(name => points[first].byName[name].choice.method);
+  const canJoin = pair => pair.every(isTie) && isAlone(pair[0]) === isAlone(pair[1]);
   while (stretches.length > data.ranges.most) {
-    const joins = stretches.slice(1).map((other, at) => ({ at, pair: [stretches[at], other] })).filter(({ pair }) => pair.every(isTie)).map(({ at, pair }) => {
+    const joins = stretches.slice(1).map((other, at) => ({ at, pair: [stretches[at], other] })).filter(({ pair }) => canJoin(pair)).map(({ at, pair }) => {
       const names = new Set(pair.flatMap(one => [...one.names]));
       return { at, names, width: Math.min(...pair.map(({ first, last }) => points[last].rate / points[first].rate)), changed: 2 * names.size - pair[0].names.size - pair[1].names.size };
     });

@@ -1,4 +1,4 @@
-"""Token multipliers across rungs: the rung that a report at real size uses, and trends that leave a band."""
+"""Token multipliers across rungs: the rung that a report at real size uses, and the smallest one like it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from simdist.errors import InputError
 from simdist.reports.compare.comparison import Comparison
-from simdist.reports.compare.multiplier_band import TokenMultiplier, Trend
+from simdist.reports.compare.multiplier import TokenMultiplier
 from simdist.reports.compare.rungs import SIZE, Rung
 from simdist.reports.compare.token_multipliers import get_baseline, measure_token_multipliers
 
@@ -37,21 +37,8 @@ def select_rung(study: Comparison, replicas: int) -> Comparison:
     return replace(study.rungs[max(reversed([*study.rungs]), key=rank)], unfinished=study.unfinished)
 
 
-def find_trends(multipliers: RungMultipliers, chosen: Rung) -> dict[str, Trend]:
-    """Return the methods whose multiplier at ``chosen`` is outside its band at a rung that differs only in size.
-
-    A band assumes that a difference from the baseline shrinks with size. For these methods, it grew or changed sides.
-    """
-    trends = {}
-    for rung, smaller in multipliers.items():
-        if rung.parameters >= chosen.parameters or {**rung.position, SIZE: 0} != {**chosen.position, SIZE: 0}:
-            continue
-        for label, larger in multipliers[chosen].items():
-            if label not in smaller:
-                continue
-            low, high = smaller[label].band
-            if larger.shown > high and larger.bound != "upper":
-                trends[label] = Trend(rung.parameters, smaller[label], is_rising=True)
-            elif larger.value < low and smaller[label].bound != "upper":
-                trends[label] = Trend(rung.parameters, smaller[label], is_rising=False)
-    return trends
+def select_smallest(multipliers: RungMultipliers, chosen: Rung) -> dict[str, TokenMultiplier]:
+    """Return the multipliers of the smallest rung that differs from ``chosen`` only in size; none without one."""
+    alike = [rung for rung in multipliers if {**rung.position, SIZE: 0} == {**chosen.position, SIZE: 0}]
+    smaller = [rung for rung in alike if rung.parameters < chosen.parameters and multipliers[rung]]
+    return multipliers[min(smaller, key=lambda rung: rung.parameters)] if smaller else {}

@@ -1,13 +1,38 @@
-"""A method's token multiplier with its sensitivity band, and a trend that leaves that band."""
+"""A method's token multiplier as it was measured or given."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-#: The factor by which a sensitivity band is widened at both ends.
-BAND_WIDENING = 1.1
+from simdist.storage.grouping import NATIVE_CODECS, select_method_settings
+
+
+class MethodKind(NamedTuple):
+    """What tells two methods apart for the error of a step in size. Tuned rates and momenta do not.
+
+    Attributes:
+        optimizer: the registered names of its optimizers.
+        exchange: the settings of its schedule and compressors, and its codecs other than casts.
+    """
+
+    optimizer: tuple[str, ...] = ()
+    exchange: tuple[str, ...] = ()
+
+    @classmethod
+    def read(cls, scenario: Mapping[str, Any]) -> MethodKind:
+        """Return the kind of a stored scenario's method."""
+        settings = select_method_settings(scenario)
+        names = [
+            str(value) for key, value in settings.items() if key.startswith("optimizer.") and key.endswith(".name")
+        ]
+        exchange = [
+            f"{key}={value}"
+            for key, value in sorted(settings.items())
+            if key.startswith(("schedule.", "compression.", "wire.")) and value not in (None, *NATIVE_CODECS.values())
+        ]
+        return cls((*names,), (*exchange,))
 
 
 @dataclass(frozen=True)
@@ -24,6 +49,7 @@ class TokenMultiplier:
         limit: the bound, for which a seed that misses the loss counts with all its tokens; None without a bound.
         is_baseline: whether this is the method to which the others refer.
         overshoot: the logarithm of the factor by which an upper bound may exceed the truth.
+        parameters: the size of the model on which it was measured; None if it was given, or the size is unknown.
     """
 
     value: float
@@ -33,21 +59,8 @@ class TokenMultiplier:
     limit: float | None = None
     is_baseline: bool = False
     overshoot: float = 0.0
-
-    @property
-    def band(self) -> tuple[float, float]:
-        """The sensitivity band: from the seeds' multipliers to 1, widened by :data:`BAND_WIDENING` at both ends.
-
-        On published ladders, differences between tuned methods mostly shrink with size. This is no confidence interval.
-        The baseline is 1 by definition.
-
-        >>> TokenMultiplier(2.0, {0: 1.0, 1: 4.0}).band
-        (0.9090909090909091, 4.4)
-        """
-        if self.is_baseline:
-            return 1.0, 1.0
-        values = [1.0, self.value, *self.by_seed.values()]
-        return min(values) / BAND_WIDENING, max(values) * BAND_WIDENING
+    parameters: int | None = None
+    kind: MethodKind = field(default_factory=MethodKind)
 
     @property
     def shown(self) -> float:
@@ -60,11 +73,3 @@ class TokenMultiplier:
         if self.bound is None:
             return f"{self.value:.2f}×"
         return f"{'at most' if self.bound == 'upper' else 'over'} {self.limit:.2f}×"
-
-
-class Trend(NamedTuple):
-    """A multiplier has left the band that it had as ``smaller``, at fewer ``parameters``, upward or downward."""
-
-    parameters: int
-    smaller: TokenMultiplier
-    is_rising: bool
