@@ -28,12 +28,17 @@ SEEDS = (0, 1, 2)
 _PUBLISHED_OVERRIDES = {"SparseLoCo": {"schedule.compression.k": 128}}
 
 
+def count_steps(method: Method) -> int:
+    """Return the steps that a planned study would give a method."""
+    return max(MIN_STEPS, FEW_ROUNDS * method.knobs.every)
+
+
 def list_studies() -> dict[tuple[int, int], dict[str, Any]]:
     """Return the overrides of the published methods by label, for each number of replicas and of steps."""
     studies: dict[tuple[int, int], dict[str, Any]] = defaultdict(dict)
     for published in list_published():
         method = published.method
-        steps = max(MIN_STEPS, FEW_ROUNDS * method.knobs.every)
+        steps = count_steps(method)
         for trained in (Method("AdamW"), Method(published.baseline), method):
             overrides = describe_toy_method(trained.setting, SHAPE) | _PUBLISHED_OVERRIDES.get(trained.family, {})
             studies[method.replicas, steps][trained.setting.name] = overrides

@@ -1,15 +1,20 @@
-"""The toy of a planned study has the best values of its stored trials, and can be trained at each published setting."""
+"""The toy of a planned study has the best values of its stored trials, and the error that its stored runs show."""
 
 import json
+import math
 
+import numpy as np
+import pandas as pd
 import pytest
 
 import simdist
 from analysis.search.grid import describe_base
-from analysis.toy import tune
+from analysis.toy import fit, tune
 from analysis.toy.measure import list_studies
 from analysis.toy.published import list_published
 from simdist.planner.contenders import TOY_SETTINGS
+from simdist.reports.compare.extrapolation import FITTED, QUANTILE
+from simdist.reports.compare.multiplier import MethodKind
 from simdist.scenario.overrides import override
 
 
@@ -31,3 +36,42 @@ def test_each_published_setting_has_a_study_with_its_baseline_and_a_hundred_roun
     base = simdist.Scenario.from_dict(describe_base(1500, sites=8))
     sparse = override(base, studies[8, 1500]["SparseLoCo (every 15)"])
     assert (sparse.mesh.replicas, sparse.schedule.every, sparse.schedule.compression.k) == (8, 15, 128)
+
+
+def test_reports_use_the_constants_of_the_best_predictor():
+    rows = fit.read_comparisons()
+    assert fit.choose_predictor(rows) == "b x"
+    expected = fit.fit_slope(rows), *fit.fit_errors(rows, fit.PREDICTORS["b x"](rows))
+    assert tuple(FITTED) == pytest.approx(expected, abs=0.005)
+
+
+@pytest.mark.slow
+def test_the_stored_tables_are_those_of_the_stored_runs(capsys, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["fit"])
+    fit.main()
+    assert capsys.readouterr().out == fit.MULTIPLIERS_FILE.with_name("tables.md").read_text("utf-8")
+
+
+def test_the_fit_recovers_the_constants_of_drawn_comparisons():
+    rng = np.random.default_rng(0)
+    count = 1500
+    differs = rng.integers(2, size=(2, count))
+    x = rng.normal(0, 0.4, count)
+    deviations = np.sqrt(9 * (differs[0] * 0.08**2 + differs[1] * 0.04**2 + (0.2 * x) ** 2))
+    rows = pd.DataFrame(
+        {
+            "team": np.arange(count) % 2,
+            "method": "drawn",
+            "kind": [MethodKind((str(optimizer),), (str(exchange),)) for optimizer, exchange in differs.T],
+            "baseline": [MethodKind(("0",), ("0",))] * count,
+            "proxy": 1000,
+            "parameters": 1000 * math.exp(9) + np.arange(count),
+            "x": x,
+            "y": 0.6 * x + rng.normal(0, deviations),
+        }
+    )
+    assert fit.fit_slope(rows) == pytest.approx(0.6, abs=0.06)
+    assert fit.fit_errors(rows, lambda _: 0.6) == pytest.approx([0.08, 0.04, 0.2], rel=0.15)
+    predicted = fit.predict_unseen(rows, rows, "b x")
+    assert predicted.half_width.mean() == pytest.approx(QUANTILE * deviations.mean(), rel=0.1)
+    assert predicted.is_covered.mean() == pytest.approx(0.8, abs=0.04)
