@@ -136,7 +136,7 @@ def find_deviations(errors: Sequence[float], rows: pd.DataFrame) -> Any:
     """Return the standard deviation of each row's prediction, given the constants a, b and c."""
     model = FITTED._replace(optimizer_error=errors[0], exchange_error=errors[1], relative_error=errors[2])
     differs = np.array([np.not_equal(*kinds).ravel() for kinds in zip(rows.kind, rows.baseline, strict=True)])
-    variances = model.find_variance(*differs.T, rows.x.to_numpy())
+    variances = model.find_variance(differs[:, 0], differs[:, 1], rows.x.to_numpy())
     return np.sqrt(variances * np.log(rows.parameters / rows.proxy).to_numpy())
 
 
