@@ -30,6 +30,7 @@ def assert_released_multipliers(comparison):
     # Since 0.10.0, Muon is past the target at its smaller budget, so that budget bounds the multiplier.
     assert 0.25 < released["Muon"]["value"] < 1 or released["Muon"]["bound"] == "upper"
     for method, fields in released.items():
+        del fields["band"]  # it was not measured, and the changelog has its upgrade step
         # A bound has only its limit.
         for key, value in (fields | {"value": None} if fields["bound"] else fields).items():
             assert comparison["multipliers"][method][key] == pytest.approx(value), (method, key)
