@@ -44,7 +44,9 @@ def cluster_of(*cpus: int) -> Iterator[Any]:
     ):
         for name, value in SETTINGS.items():
             patch.setenv(name, value)
-        cluster = Cluster(initialize_head=True, head_node_args=head)
+        # An exit handler would keep the nodes' clients alive. A fork drops the handlers, and so destroys those clients
+        # without their threads, which crashes or hangs it.
+        cluster = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
         try:
             for count in cpus:
                 cluster.add_node(num_cpus=count, object_store_memory=STORE)
