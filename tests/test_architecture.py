@@ -358,8 +358,7 @@ def test_imports_follow_the_package_table() -> None:
             if found.module.split(".")[0] != "simdist" or file in ("simdist/__init__.py", "simdist/__main__.py"):
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
-            # The package `contrib` itself is only a table of names.
-            if file.startswith(MIGRATION) or (package, module) == ("settings", "contrib"):
+            if file.startswith(MIGRATION):
                 continue
             allowed = (
                 {"__version__", "files"} | COMMON_MODULES

@@ -60,6 +60,11 @@ class ProcessGroups:
         self.by_axis = AxisGroups({} if group is None else {"replicas": group})
         self.replicas = self._make_axis("replicas")
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if not isinstance(self.by_axis, AxisGroups):  # a pickle may hold a plain dict
+            self.by_axis = AxisGroups(state["by_axis"])
+
     def __deepcopy__(self, memo: dict[int, Any]) -> ProcessGroups:
         """Return a copy that uses the same process groups, which cannot be copied."""
         copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"), self._options)

@@ -7,7 +7,7 @@ from functools import cache
 
 import numpy as np
 
-from simdist import aggregation
+from simdist.aggregation.touched_rows import TouchedRows
 from simdist.scenario.scenario import Scenario
 from simdist.schedules import Job
 from simdist.workloads.workload import ParamSpec
@@ -39,14 +39,14 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
     notes = []
     for param in (param for unit in job.task.units for param in unit.params if param.moves):
         method = chosen.select_for_parameter("replicas", param.name, param.role)
-        if isinstance(method, aggregation.TouchedRows):
+        if isinstance(method, TouchedRows):
             shares[param.name], reason = _choose_share(scenario, job, method, param)
             share = f"{100 * shares[param.name]:g}%"
             notes.append(f"{method.name}: {ASSUMES} that {share} of the rows of {param.name} are sent{reason}")
     return replace(job, compressions=replace(job.compressions, _row_shares=shares)), notes
 
 
-def _choose_share(scenario: Scenario, job: Job, method: aggregation.TouchedRows, param: ParamSpec) -> tuple[float, str]:
+def _choose_share(scenario: Scenario, job: Job, method: TouchedRows, param: ParamSpec) -> tuple[float, str]:
     task = job.task
     heads = [(unit, other) for unit in task.units for other in unit.params if other.role == "head"]
     shape = param.placement.join_slices(param.shape)

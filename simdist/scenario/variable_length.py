@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from simdist import aggregation
 from simdist.aggregation import Aggregation
+from simdist.aggregation.touched_rows import TouchedRows
 from simdist.codecs import VariableLengthCodec
 from simdist.codecs.config import get_cached_codec, iter_codec_settings
 from simdist.errors import InputError
@@ -39,7 +39,7 @@ def has_unequal_payloads(scenario: Any) -> bool:
 def _sends_touched_rows(scenario: Any) -> bool:
     method = scenario.compression.replicas or getattr(scenario.schedule, "compression", None)
     parts = method.list_compressors() if isinstance(method, Aggregation) else []
-    return any(isinstance(part, aggregation.TouchedRows) for part in parts)
+    return any(isinstance(part, TouchedRows) for part in parts)
 
 
 def review_expected_ratios(scenario: Any) -> list[str]:

@@ -23,12 +23,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar, cast
 
-from simdist.contrib import METHODS
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.files.entry_points import find_entry_point, list_entry_points
 from simdist.files.import_trust import check_import_allowed
 from simdist.files.sibling_imports import USER_MODULE_PREFIX, enable_sibling_imports, guard_import, resolve_module_name
 from simdist.settings import resolve_absolute_path
+from simdist.settings.contributed import METHODS
 
 EntryT = TypeVar("EntryT")
 

@@ -5,7 +5,7 @@ import ast
 import pytest
 
 from simdist.commands.catalogue import list_components
-from simdist.contrib import METHODS
+from simdist.settings.contributed import METHODS
 from tests.compat.test_public_api import DOCUMENTED
 from tests.test_architecture import FILES, imports_of, tree_of
 

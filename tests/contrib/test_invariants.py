@@ -2,7 +2,7 @@
 
 import pytest
 
-from simdist.contrib import METHODS
+from simdist.settings.contributed import METHODS
 from simdist.testing import check_method
 from tests.contrib.problems import configure
 

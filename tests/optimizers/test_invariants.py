@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.contrib import METHODS
 from simdist.optimizers import SAM, MeshShape, optimizers
+from simdist.settings.contributed import METHODS
 from tests.optimizers.catalogue import CASES, Case, Limit, with_owners
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, random_gradient, train
 from tests.optimizers.invariant_runs import (

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from simdist import aggregation
+from simdist.aggregation.powersgd import PowerSGD
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
 from simdist.errors import InputError
 from simdist.optimizers.param_groups import Assignment, _assignment
@@ -120,7 +120,7 @@ class _StateMigration:
 
     def _upgrade_compression(self, key: str, state: Any, initial: Any) -> Any:
         method = getattr(self._job.compressions, key.partition("/")[0])
-        if not (isinstance(method, aggregation.PowerSGD) and method.alternate):
+        if not (isinstance(method, PowerSGD) and method.alternate):
             return state
         if state["step"] <= method.start:
             return {**initial, "step": state["step"]}

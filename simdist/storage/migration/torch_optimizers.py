@@ -16,12 +16,9 @@ def add_missing_attributes(state: dict[str, Any]) -> None:
 
     An attribute that starts with a constant needs no entry here if its class declares that value.
     """
-    from simdist.optim.collectives import AxisGroups
     from simdist.program.transfer_labels import DEFAULT_OPTIONS
 
-    groups = vars(state["_process_groups"])
-    groups.setdefault("_options", DEFAULT_OPTIONS)
-    groups["by_axis"] = AxisGroups(groups["by_axis"])
+    vars(state["_process_groups"]).setdefault("_options", DEFAULT_OPTIONS)
     cache = vars(state["_cache"])
     cache.update({"buckets": None, "_encoding": None, "_by_unit": {}, "_transposed": {}} | cache)
     vars(state["_builder"]).setdefault("transposed", cache["_transposed"])
