@@ -21,7 +21,7 @@ repos:
         pass_filenames: false
       - id: architecture
         name: import rules
-        entry: .venv/bin/python -m pytest -q -p no:cacheprovider tests/test_architecture.py
+        entry: .venv/bin/lint-imports --no-cache
         language: system
         types_or: [python, pyi]
         pass_filenames: false

@@ -22,8 +22,8 @@ DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 # `make test-latest` has its own environment. After the quick suite, it runs the slow tests of what depends most on
 # torch and Ray.
 LATEST ?= build/latest
-LATEST_TESTS ?= tests/parallelism/test_real_*.py tests/parallelism/test_fsdp_streams.py \
-	tests/parallelism/test_memory_model.py tests/engines/ipc tests/optim tests/launcher tests/ray
+LATEST_TESTS ?= tests/training/parallelism/test_real_*.py tests/training/parallelism/test_fsdp_streams.py \
+	tests/training/parallelism/test_memory_model.py tests/engines/ipc tests/extras/real_jobs tests/extras/launcher tests/engines/ray
 SLOW := -m slow --seconds-per-test 1.5
 
 # One thread per process: the processes share few cores, and sums must not depend on the thread count.
@@ -51,7 +51,7 @@ $(RUNTIME): pyproject.toml constraints.txt .python-version
 	@test "`$(BIN)/python -VV 2>&1`" = "`$(PYTHON) -VV`" || $(PYTHON) -m venv --clear .venv
 	@$(PIP_INSTALL) hatchling editables $(SHOWN)
 	@$(PIP_INSTALL) --no-build-isolation --editable . $(SHOWN)
-	@$(BIN)/python -c 'from simdist.network.flow_solver import load_compiled_kernel; load_compiled_kernel()'
+	@$(BIN)/python -c 'from simdist._src.clock.network.flow_solver import load_compiled_kernel; load_compiled_kernel()'
 	@touch $@
 	@echo "Installed: $(BIN)/simdist"
 
@@ -100,15 +100,15 @@ TITAN := torchtitan==0.5.0 grain==0.2.18 renderers==0.1.12 spmd_types torch_chec
 
 test-torchtitan: install-latest ## train, save and resume with simdist.optim in torchtitan (Linux; not in CI)
 	test -d $(LATEST)/torchtitan || $(LATEST)/bin/python -m pip install --quiet --no-deps --target $(LATEST)/torchtitan $(TITAN)
-	PYTHONPATH="$(abspath $(LATEST))/torchtitan" $(LATEST)/bin/python -m pytest -m slow tests/optim/test_trainers.py -k torchtitan
+	PYTHONPATH="$(abspath $(LATEST))/torchtitan" $(LATEST)/bin/python -m pytest -m slow tests/extras/real_jobs/test_trainers.py -k torchtitan
 
-# The oldest release in simdist/launcher/torch_versions.py. Each release takes about 5 GB.
-LAUNCHER_TORCH ?= $(shell $(BIN)/python -c 'from simdist.launcher.torch_versions import SUPPORTED_TORCH as V; print(V[0])')
+# The oldest release in simdist/_src/extras/launcher/torch_versions.py. Each release takes about 5 GB.
+LAUNCHER_TORCH ?= $(shell $(BIN)/python -c 'from simdist._src.extras.launcher.torch_versions import SUPPORTED_TORCH as V; print(V[0])')
 
 test-launcher-versions: $(STAMP) ## run the tests of the launcher and simdist.optim on the oldest accepted torch (not in CI)
 	for version in $(LAUNCHER_TORCH); do \
 		test -d build/torch-$$version || $(BIN)/python -m pip install --quiet --target build/torch-$$version "torch==$$version.*" || exit; \
-		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/launcher tests/optim || exit; \
+		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/extras/launcher tests/extras/real_jobs || exit; \
 	done
 
 test-latest: install-latest ## test the newest versions that pyproject.toml allows (not in CI)
@@ -141,9 +141,10 @@ docs: $(STAMP) ## build the documentation in build/site and check its links
 reference: $(STAMP) ## regenerate the reference pages in docs/ and the `simdist list` catalog
 	$(BIN)/python -m docs.generator.reference docs/reference.md
 
-lint: $(STAMP) ## check style, formatting and types
+lint: $(STAMP) ## check style, formatting, imports and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
 format: $(STAMP) ## apply ruff's fixes and formatting

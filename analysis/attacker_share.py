@@ -15,8 +15,8 @@ import torch.nn.functional as F
 from matplotlib.ticker import PercentFormatter
 
 import simdist
-from simdist.reports.figures.style import add_line_legend, line_styles, new_figure, with_style
-from simdist.runs.builders import build_task
+from simdist._src.reports.figures.style import add_line_legend, line_styles, new_figure, with_style
+from simdist._src.runs.builders import build_task
 
 ROOT = Path(__file__).parents[1]
 #: Accuracy by attack, method and share of attackers.

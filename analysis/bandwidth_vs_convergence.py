@@ -13,14 +13,14 @@ import sys
 import textwrap
 from pathlib import Path
 
-from simdist.files.formats.markdown import escape_markdown
-from simdist.reports.compare.comparison import Comparison
-from simdist.reports.compare.time_to_target import write_time_to_target
-from simdist.reports.figures.comparison import draw_all, save_figure
-from simdist.reports.page.headline import format_headline_table, state_conclusion
-from simdist.reports.page.html_report import build_report_data, build_tables
-from simdist.reports.summary_tables.base import Cell, Table
-from simdist.studies.comparison import build_comparison
+from simdist._src.base.files.formats.markdown import escape_markdown
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.compare.comparison import Comparison
+from simdist._src.reports.compare.time_to_target import write_time_to_target
+from simdist._src.reports.figures.comparison import draw_all, save_figure
+from simdist._src.reports.page.headline import format_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data, build_tables
+from simdist._src.reports.summary_tables.base import Cell, Table
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -26,9 +26,9 @@ from pathlib import Path
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from simdist.files.formats.csv_writer import write_csv
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.figures.style import (
+from simdist._src.base.files.formats.csv_writer import write_csv
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.reports.figures.style import (
     add_line_legend,
     line_styles,
     new_figure,
@@ -37,7 +37,7 @@ from simdist.reports.figures.style import (
     set_log_ticks,
     with_style,
 )
-from simdist.storage.run_reader import find_runs
+from simdist._src.runs.storage.run_reader import find_runs
 
 HERE = Path(__file__).resolve().parent
 #: Background that keeps labels readable where lines cross them.
@@ -264,7 +264,16 @@ def _one_step(out: Path, replicas: int, shards: int, sections: Sequence[dict[str
         "workload.validation_batches": 1,
         "diagnostics.every": 0,
     }
-    command = [sys.executable, "-m", "simdist.commands.cli", "sweep", str(SCENARIO), "--quiet", "--out", str(out)]
+    command = [
+        sys.executable,
+        "-m",
+        "simdist",
+        "sweep",
+        str(SCENARIO),
+        "--quiet",
+        "--out",
+        str(out),
+    ]
     command += [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
     subprocess.run(
         [*command, "--over", f"optimizer={json.dumps(sections)[1:-1]}"], check=True, stdout=subprocess.DEVNULL

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from simdist.files.formats.csv_writer import write_csv
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.figures.comparison import save_figure
-from simdist.reports.figures.style import (
+from simdist._src.base.files.formats.csv_writer import write_csv
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.reports.figures.comparison import save_figure
+from simdist._src.reports.figures.style import (
     add_line_legend,
     line_styles,
     new_figure,
@@ -26,9 +26,9 @@ from simdist.reports.figures.style import (
     set_log_ticks,
     with_style,
 )
-from simdist.storage.grouping import identify_runs
-from simdist.storage.labels import rate_label
-from simdist.storage.run_reader import Run, find_runs
+from simdist._src.runs.storage.grouping import identify_runs
+from simdist._src.runs.storage.labels import rate_label
+from simdist._src.runs.storage.run_reader import Run, find_runs
 
 #: method -> workers -> bandwidth in bit/s -> seconds of a step
 Curves = Mapping[str, Mapping[int, Mapping[float, float]]]

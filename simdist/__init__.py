@@ -8,64 +8,65 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 from typing import TYPE_CHECKING, Any
 
-from simdist.machine.import_times import watch_imports
-from simdist.machine.supported_systems import require_supported_system
+from simdist._src.base.machine.import_times import watch_imports
+from simdist._src.base.machine.supported_systems import require_supported_system
 
 if TYPE_CHECKING:
-    from simdist.api.calibrating import calibrate as calibrate
-    from simdist.api.launching import launch as launch
-    from simdist.api.loading import export as export
-    from simdist.api.loading import load as load
-    from simdist.api.loading import report as report
-    from simdist.api.planning import plan as plan
-    from simdist.api.planning import rank_methods as rank_methods
-    from simdist.api.results import Run as Run
-    from simdist.api.results import Study as Study
-    from simdist.api.results import retime as retime
-    from simdist.api.studies import Tuned as Tuned
-    from simdist.api.studies import study as study
-    from simdist.api.studies import tune as tune
-    from simdist.api.training import resume as resume
-    from simdist.api.training import run as run
-    from simdist.api.training import sweep as sweep
-    from simdist.commands.script_entry import main as main
-    from simdist.engines.settings import EngineSettings as EngineSettings
-    from simdist.launcher.metrics import log as log
-    from simdist.optimizers.learning_rate import LearningRate as LearningRate
-    from simdist.planner.recipe import Recipe as Recipe
-    from simdist.scenario import CheckpointSettings as CheckpointSettings
-    from simdist.scenario import CompressionSettings as CompressionSettings
-    from simdist.scenario import DiagnosticsSettings as DiagnosticsSettings
-    from simdist.scenario import EvaluationSettings as EvaluationSettings
-    from simdist.scenario import MeshSettings as MeshSettings
-    from simdist.scenario import PrecisionSettings as PrecisionSettings
-    from simdist.scenario import PrivacySettings as PrivacySettings
-    from simdist.scenario import Scenario as Scenario
-    from simdist.scenario import Sweep as Sweep
-    from simdist.scenario import WireSettings as WireSettings
-    from simdist.studies.settings import StudySettings as StudySettings
-    from simdist.studies.settings import TuningSettings as TuningSettings
-    from simdist.timing.compute.settings import ComputeSettings as ComputeSettings
+    from simdist._src.clock.timing.compute.settings import ComputeSettings as ComputeSettings
+    from simdist._src.engines.settings import EngineSettings as EngineSettings
+    from simdist._src.extras.launcher.metrics import log as log
+    from simdist._src.extras.planner.recipe import Recipe as Recipe
+    from simdist._src.extras.studies.settings import StudySettings as StudySettings
+    from simdist._src.extras.studies.settings import TuningSettings as TuningSettings
+    from simdist._src.frontend.api.calibrating import calibrate as calibrate
+    from simdist._src.frontend.api.launching import launch as launch
+    from simdist._src.frontend.api.loading import export as export
+    from simdist._src.frontend.api.loading import load as load
+    from simdist._src.frontend.api.loading import report as report
+    from simdist._src.frontend.api.planning import plan as plan
+    from simdist._src.frontend.api.planning import rank_methods as rank_methods
+    from simdist._src.frontend.api.results import Run as Run
+    from simdist._src.frontend.api.results import Study as Study
+    from simdist._src.frontend.api.results import retime as retime
+    from simdist._src.frontend.api.studies import Tuned as Tuned
+    from simdist._src.frontend.api.studies import study as study
+    from simdist._src.frontend.api.studies import tune as tune
+    from simdist._src.frontend.api.training import resume as resume
+    from simdist._src.frontend.api.training import run as run
+    from simdist._src.frontend.api.training import sweep as sweep
+    from simdist._src.frontend.commands.script_entry import main as main
+    from simdist._src.runs.scenario import CheckpointSettings as CheckpointSettings
+    from simdist._src.runs.scenario import CompressionSettings as CompressionSettings
+    from simdist._src.runs.scenario import DiagnosticsSettings as DiagnosticsSettings
+    from simdist._src.runs.scenario import EvaluationSettings as EvaluationSettings
+    from simdist._src.runs.scenario import MeshSettings as MeshSettings
+    from simdist._src.runs.scenario import PrecisionSettings as PrecisionSettings
+    from simdist._src.runs.scenario import PrivacySettings as PrivacySettings
+    from simdist._src.runs.scenario import Scenario as Scenario
+    from simdist._src.runs.scenario import Sweep as Sweep
+    from simdist._src.runs.scenario import WireSettings as WireSettings
+    from simdist._src.training.optimizers.learning_rate import LearningRate as LearningRate
 
 __version__ = "0.11.0"
 
 #: Public names, grouped by the module that defines them.
 _PLACES = {
-    "simdist.api.results": ("Run", "Study", "retime"),
-    "simdist.api.calibrating": ("calibrate",),
-    "simdist.api.launching": ("launch",),
-    "simdist.launcher.metrics": ("log",),
-    "simdist.api.planning": ("plan", "rank_methods"),
-    "simdist.api.loading": ("export", "load", "report"),
-    "simdist.api.studies": ("Tuned", "study", "tune"),
-    "simdist.api.training": ("resume", "run", "sweep"),
-    "simdist.commands.script_entry": ("main",),
-    "simdist.engines.settings": ("EngineSettings",),
-    "simdist.optimizers.learning_rate": ("LearningRate",),
-    "simdist.planner.recipe": ("Recipe",),
-    "simdist.scenario": (
+    "simdist._src.frontend.api.results": ("Run", "Study", "retime"),
+    "simdist._src.frontend.api.calibrating": ("calibrate",),
+    "simdist._src.frontend.api.launching": ("launch",),
+    "simdist._src.extras.launcher.metrics": ("log",),
+    "simdist._src.frontend.api.planning": ("plan", "rank_methods"),
+    "simdist._src.frontend.api.loading": ("export", "load", "report"),
+    "simdist._src.frontend.api.studies": ("Tuned", "study", "tune"),
+    "simdist._src.frontend.api.training": ("resume", "run", "sweep"),
+    "simdist._src.frontend.commands.script_entry": ("main",),
+    "simdist._src.engines.settings": ("EngineSettings",),
+    "simdist._src.training.optimizers.learning_rate": ("LearningRate",),
+    "simdist._src.extras.planner.recipe": ("Recipe",),
+    "simdist._src.runs.scenario": (
         "CheckpointSettings",
         "CompressionSettings",
         "DiagnosticsSettings",
@@ -77,8 +78,8 @@ _PLACES = {
         "Sweep",
         "WireSettings",
     ),
-    "simdist.studies.settings": ("StudySettings", "TuningSettings"),
-    "simdist.timing.compute.settings": ("ComputeSettings",),
+    "simdist._src.extras.studies.settings": ("StudySettings", "TuningSettings"),
+    "simdist._src.clock.timing.compute.settings": ("ComputeSettings",),
 }
 _MODULE_OF = {name: place for place, names in _PLACES.items() for name in names}
 
@@ -89,6 +90,8 @@ def __getattr__(name: str) -> Any:
     # Import lazily so that `simdist --help` does not load torch.
     if name in _MODULE_OF:
         return getattr(importlib.import_module(_MODULE_OF[name]), name)
+    if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"simdist.{name}"):
+        return importlib.import_module(f"simdist.{name}")
     raise AttributeError(f"module 'simdist' has no attribute {name!r}")
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import sys
 
-from simdist.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
+from simdist._src.base.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
 
 
 def main() -> None:
     """Entry point of the ``simdist`` command."""
     install_signal_handlers()
     try:
-        from simdist.commands.cli import main as command
+        from simdist._src.frontend.commands.cli import main as command
     except KeyboardInterrupt:
         ignore_signals()
         print("Interrupted", file=sys.stderr)

@@ -64,7 +64,8 @@ def select_tests(changed, sources):
     for path in map(Path, changed):
         prefixes += READERS.get(path.suffix, ())
         if len(path.parts) > 1 and str(path) not in tests:
-            area = path.parts[1] if path.parts[0] in ("simdist", "tests") else path.parts[0]
+            folders = [part for part in path.parent.parts if part not in ("simdist", "_src", "tests")][:2]
+            area = "/".join(folders) or path.name
             prefixes += [f"tests/{area}/", f"tests/test_{area}"]
     return [file for file in tests if name_module(file) in affected or file.startswith(tuple(prefixes))]
 

@@ -26,9 +26,9 @@ import torch  # noqa: E402
 import typer.main  # noqa: E402
 from hypothesis import settings  # noqa: E402
 
-from simdist.machine.gc_control import freeze_objects  # noqa: E402
-from simdist.ray.embedded import stop_embedded, stop_instance  # noqa: E402
-from tests.files.offline_stores import register_offline_stores  # noqa: E402
+from simdist._src.base.machine.gc_control import freeze_objects  # noqa: E402
+from simdist._src.engines.ray.embedded import stop_embedded, stop_instance  # noqa: E402
+from tests.base.files.offline_stores import register_offline_stores  # noqa: E402
 from tests.sampling import defer_external_cases, find_redundant_cases, mark_unsampled_as_slow  # noqa: E402
 from tests.time_budget import find_cases_over_budget, read_durations  # noqa: E402
 from tests.warm_python import WARM_PYTHON, WarmPython  # noqa: E402
@@ -96,7 +96,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Release the reused actors before a test that may need their places."""
-    if (shared := sys.modules.get("tests.ray.shared")) and "warm_actors" not in getattr(item, "fixturenames", ()):
+    shared = sys.modules.get("tests.engines.ray.shared")
+    if shared and "warm_actors" not in getattr(item, "fixturenames", ()):
         shared.stop_actors()
 
 
@@ -106,14 +107,14 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     keep = nextitem is not None and (nextitem.path == item.path or nextitem.path in _on_ray)
     if keep:
         return
-    if shared := sys.modules.get("tests.ray.shared"):
+    if shared := sys.modules.get("tests.engines.ray.shared"):
         shared.end()
     stop_instance()
 
 
 def pytest_sessionfinish() -> None:
     """Stop the shared Ray if the session ended early, before interpreter shutdown makes that impossible."""
-    if shared := sys.modules.get("tests.ray.shared"):
+    if shared := sys.modules.get("tests.engines.ray.shared"):
         shared.end()
     stop_embedded()
     WARM_PYTHON.close()
@@ -151,7 +152,7 @@ def warm_python() -> WarmPython:
 @pytest.fixture(scope="module")
 def warm_host() -> Iterator[None]:
     """Forks the host of each launch from ``warm_python``. Not for tests of how a rank's interpreter starts or ends."""
-    from tests.launcher.warm_host import fork_hosts
+    from tests.extras.launcher.warm_host import fork_hosts
 
     with fork_hosts():
         yield
@@ -160,7 +161,7 @@ def warm_host() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def cluster() -> None:
     """One embedded Ray, with room for four actors, for all tests that ask for it."""
-    from tests.ray import shared
+    from tests.engines.ray import shared
 
     shared.begin()
 
@@ -168,7 +169,7 @@ def cluster() -> None:
 @pytest.fixture
 def warm_actors(cluster: None) -> Iterator[None]:
     """The shared Ray, on which consecutive runs and tests reuse their actors' processes. Not for tests of failures."""
-    from tests.ray import shared
+    from tests.engines.ray import shared
 
     with shared.reuse_actors():
         yield

@@ -34,7 +34,9 @@ import pytest
 from tests.sampling import DEFERRED, DEFERRED_FILE
 
 ROOT = Path(__file__).parents[1]
-AREAS = ("optimizers", "communication", "timing", "storage", "reports", "planner", "launcher")
+SOURCE = ROOT / "simdist" / "_src"
+#: The training step, the ledger, the clock and the verdict, as folders in ``SOURCE``.
+AREAS = ("training/parallelism", "clock/communication", "clock/timing", "reports/compare")
 TIMEOUT_SECONDS = 600
 #: The number of test files that run first, because collecting all files can take longer than catching the mutant.
 NEAREST_FILES = 4
@@ -89,7 +91,7 @@ def list_places(file):
 
 def list_lines(area):
     """Return the file and number of every line in a package."""
-    files = sorted(path.relative_to(ROOT) for path in (ROOT / "simdist" / area).rglob("*.py"))
+    files = sorted(path.relative_to(ROOT) for path in (SOURCE / area).rglob("*.py"))
     return [(file, line) for file in files for line in range(1, (ROOT / file).read_text("utf-8").count("\n") + 1)]
 
 
@@ -264,7 +266,7 @@ def main():
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=100)
     scope = parser.add_mutually_exclusive_group()
-    packages = sorted(path.parent.name for path in (ROOT / "simdist").glob("*/__init__.py"))
+    packages = sorted(str(path.parent.relative_to(SOURCE)) for path in SOURCE.glob("*/**/__init__.py"))
     scope.add_argument("--areas", nargs="+", choices=packages, default=list(AREAS))
     scope.add_argument("--since", metavar="COMMIT")
     parser.add_argument("--jobs", type=int, default=2)
@@ -275,7 +277,7 @@ def main():
     for index, (name, lines) in enumerate(pools.items()):
         count = len(range(index, args.count, len(pools)))
         sample += draw_sample(lines, count, random.Random(f"{args.seed}/{name}"))
-    totals = Counter(mutant.file.parts[1] for mutant in sample)
+    totals = Counter(mutant.file.parts[2] for mutant in sample)
     parallel = [f"--numprocesses={args.jobs}", "--dist=loadfile", "--no-loadscope-reorder", "--max-worker-restart=0"]
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(args.jobs) as pool:
         trees = Queue()
@@ -291,7 +293,7 @@ def main():
         catchers = sorted({test for failures in results + late_results for test in failures})
         if catchers and (broken := run_tests(trees.get(), [*parallel, *catchers])):
             sys.exit(f"These tests also fail without a mutation: {', '.join(broken)}")
-    caught = Counter(mutant.file.parts[1] for mutant, result in zip(sample, results, strict=True) if result)
+    caught = Counter(mutant.file.parts[2] for mutant, result in zip(sample, results, strict=True) if result)
     print(f"Caught {caught.total()} of {totals.total()}:", ", ".join(f"{x} {caught[x]}/{totals[x]}" for x in totals))
     if args.deferred:
         print(f"The deferred tests catch {sum(map(bool, late_results))} more.")

@@ -1,6 +1,7 @@
-"""The package's structure: which modules may import each other, use a library, read a clock or suspend.
+"""The package's structure: which modules may use a library, read a clock or suspend.
 
-If a test fails, move the code, or change the rule here and in docs/architecture.md.
+``lint-imports`` checks the order of the packages. If a test fails, move the code, or change the rule here and in
+docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -26,130 +27,84 @@ SCRIPTS = sorted(
     path.relative_to(ROOT).as_posix() for folder in ("scenarios", "analysis") for path in (ROOT / folder).rglob("*.py")
 )
 
-#: Top-level modules, which every package may import.
-COMMON_MODULES = {
-    "url_redaction",
-    "errors",
-    "settings",
-    "compute_types",
-    "user_frames",
-}
-
-
-#: Only this package knows earlier releases. It may import any package, but never in a cycle.
-MIGRATION = "simdist/storage/migration/"
+#: Only this package knows earlier releases.
+MIGRATION = "simdist/_src/runs/storage/migration/"
 #: Its one module that loads torch, which only the code that restores workers imports.
-STATE_MIGRATION = "simdist/storage/migration/checkpoint_states.py"
+STATE_MIGRATION = "simdist/_src/runs/storage/migration/checkpoint_states.py"
 
 #: The only modules that import the migration, by what they read.
 MIGRATION_CALLERS = {
-    "settings": "storage/schemas storage/run_reader scenario/loading scenario/stored_models runs/sweep/runner "
-    "scenario/scenario runs/sweep/stored_starts runs/sweep/sweep_file runs/stored_defaults",
-    "checkpoints": "storage/checkpoints storage/recorder runs/checkpointing runs/resume runs/resharding "
-    "runs/final_parameters optim/checkpoint_loading optim/optimizer_base",
+    "settings": "runs/storage/schemas runs/storage/run_reader runs/scenario/loading runs/scenario/stored_models "
+    "runs/sweep/runner runs/scenario/scenario runs/sweep/stored_starts runs/sweep/sweep_file "
+    "runs/stored_defaults",
+    "checkpoints": "runs/storage/checkpoints runs/storage/recorder runs/checkpointing runs/resume runs/resharding "
+    "runs/final_parameters extras/real_jobs/checkpoint_loading extras/real_jobs/optimizer_base",
     "recordings": "runs/relaunch runs/retime/replay runs/retime/runner reports/compare/unsent_averages "
-    "reports/simulation/required_bandwidth commands/report_command runs/folder storage/retimed_tables",
-    "measurements": "scenario/method_profiles",
+    "reports/simulation/required_bandwidth frontend/commands/report_command runs/folder "
+    "runs/storage/retimed_tables",
+    "measurements": "runs/scenario/method_profiles",
 }
 
-#: The packages that each package may import, besides ``COMMON_MODULES``. They must be listed before it.
-PACKAGES = {
-    # System access and file readers
-    "machine": "",
-    "files": "machine",
-    "loss_logs": "files machine",
-    # Algorithms
-    "program": "",
-    "linalg": "",
-    "counting": "program linalg",
-    "codecs": "counting",
-    "exchange": "program counting codecs",
-    "aggregation": "program linalg counting codecs exchange",
-    "optimizers": "program linalg counting codecs exchange",
-    "workloads": "program linalg counting files machine",
-    "parallelism": "program optimizers aggregation workloads",
-    "schedules": "program linalg codecs aggregation optimizers parallelism workloads files",
-    "contrib": "program optimizers parallelism schedules",
-    # Bytes and time
-    "communication": "program",
-    "network": "files machine",
-    "timing": "program codecs communication network files",
-    # Execution
-    "engines": "program codecs exchange communication timing files machine",
-    "ray": "program engines files machine",
-    # Output
-    "storage": "program communication network timing files machine",
-    "tracking": "storage files machine",
-    # Settings
-    "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
-    "engines storage files machine",
-    # Settings from measurements
-    "calibration": "communication network timing scenario storage files",
-    # Runs
-    "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario storage "
-    "tracking files machine",
-    "reports": "program communication network timing scenario storage runs files machine",
-    # Leaves, which a plain run does not load
-    "planner": "program codecs parallelism workloads schedules communication network timing engines scenario storage "
-    "runs reports loss_logs files machine",
-    "launcher": "program counting codecs workloads communication network timing engines ray scenario storage runs "
-    "reports tracking loss_logs files machine",
-    "optim": "program codecs aggregation optimizers workloads parallelism schedules timing engines storage scenario "
-    "planner files machine",
-    "measurement": "program codecs workloads parallelism schedules communication timing engines scenario storage optim "
-    "calibration runs planner files machine",
-    # Interfaces
-    "studies": "ray scenario storage runs reports planner launcher files machine",
-    "api": "calibration scenario storage tracking runs reports planner launcher studies files machine",
-    "testing": "program codecs aggregation optimizers parallelism schedules communication engines scenario storage "
-    "runs planner api optim measurement timing machine",
-    "commands": "codecs workloads schedules communication network timing ray scenario storage tracking runs "
-    "reports planner launcher studies calibration measurement testing files machine",
-}
+#: The modules that a pickle of an earlier release imports first.
+PICKLE_ENTRIES = {file for file in FILES if fnmatch(file, "simdist/optim/[a-z]*.py")}
 
 #: The only files that may import each library.
 LIBRARY_USERS: dict[str, tuple[str, ...]] = {
-    "ray": ("simdist/ray/*.py", "simdist/launcher/driver/script_hosts.py", "scenarios/one_file.py"),
-    "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
-    "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
+    "ray": (
+        "simdist/_src/engines/ray/*.py",
+        "simdist/_src/extras/launcher/driver/script_hosts.py",
+        "scenarios/one_file.py",
+    ),
+    "networkx": (
+        "simdist/_src/clock/network/*.py",
+        "simdist/_src/training/schedules/decentralized/graphs.py",
+        "scenarios/custom_topology.py",
+    ),
+    "numba": ("simdist/_src/clock/network/flow_solver.py", "simdist/_src/training/optimizers/adamw_kernel.py"),
     "matplotlib": (
-        "simdist/reports/figures/*.py",
-        "simdist/commands/plan_figure.py",
+        "simdist/_src/reports/figures/*.py",
+        "simdist/_src/frontend/commands/plan_figure.py",
         "analysis/*.py",
         "scenarios/one_file.py",
         "scenarios/published_at_scale.py",
     ),
     "pyarrow": (
-        "simdist/storage/*.py",
-        "simdist/reports/*.py",
-        "simdist/files/record_readers.py",
-        "simdist/loss_logs/readers.py",
-        "simdist/workloads/data/token_files.py",
+        "simdist/_src/runs/storage/*.py",
+        "simdist/_src/reports/*.py",
+        "simdist/_src/base/files/record_readers.py",
+        "simdist/_src/extras/loss_logs/readers.py",
+        "simdist/_src/models/data/token_files.py",
     ),
-    "pandas": ("simdist/storage/*.py", "simdist/reports/*.py", "simdist/api/dataframes.py"),
-    "fsspec": ("simdist/files/remote.py",),
-    "tensorboard": ("simdist/tracking/tensorboard.py", "simdist/loss_logs/tensorboard_reader.py"),
-    "wandb": ("simdist/tracking/wandb.py",),
-    "mlflow": ("simdist/tracking/mlflow.py",),
-    "trackio": ("simdist/tracking/trackio.py",),
-    "jinja2": ("simdist/reports/page/template_loader.py",),
-    "opacus": ("simdist/runs/privacy_accounting.py",),
-    "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
+    "pandas": (
+        "simdist/_src/runs/storage/*.py",
+        "simdist/_src/reports/*.py",
+        "simdist/_src/frontend/api/dataframes.py",
+    ),
+    "fsspec": ("simdist/_src/base/files/remote.py",),
+    "tensorboard": ("simdist/_src/runs/tracking/tensorboard.py", "simdist/_src/extras/loss_logs/tensorboard_reader.py"),
+    "wandb": ("simdist/_src/runs/tracking/wandb.py",),
+    "mlflow": ("simdist/_src/runs/tracking/mlflow.py",),
+    "trackio": ("simdist/_src/runs/tracking/trackio.py",),
+    "jinja2": ("simdist/_src/reports/page/template_loader.py",),
+    "opacus": ("simdist/_src/runs/privacy_accounting.py",),
+    "sklearn": ("simdist/_src/models/digits.py", "scenarios/*.py"),
     "transformers": (
-        "simdist/workloads/hugging_face.py",
-        "simdist/workloads/gpu_kernels/substitution.py",
+        "simdist/_src/models/hugging_face.py",
+        "simdist/_src/models/gpu_kernels/substitution.py",
         "scenarios/scripts/*.py",
     ),
-    "peft": ("simdist/workloads/lora.py",),
-    "datasets": ("simdist/files/table_reader.py",),
-    "PIL": ("simdist/workloads/data/image_folder.py",),
-    "yaml": ("simdist/files/yaml_io.py",),
-    "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
+    "peft": ("simdist/_src/models/lora.py",),
+    "datasets": ("simdist/_src/base/files/table_reader.py",),
+    "PIL": ("simdist/_src/models/data/image_folder.py",),
+    "yaml": ("simdist/_src/base/files/yaml_io.py",),
+    "typer": tuple(
+        f"simdist/_src/frontend/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")
+    ),
     "torch.distributed": (
-        "simdist/engines/ipc/torch_transport.py",
-        "simdist/optim/*.py",
-        "simdist/measurement/*.py",
-        "simdist/launcher/rank/*.py",
+        "simdist/_src/engines/ipc/torch_transport.py",
+        "simdist/_src/extras/real_jobs/*.py",
+        "simdist/_src/extras/measurement/*.py",
+        "simdist/_src/extras/launcher/rank/*.py",
         "scenarios/scripts/*.py",
     ),
 }
@@ -186,15 +141,15 @@ LIBRARY_MEMBERS = [
 CYCLE_EXCEPTIONS = ("simdist",)
 
 #: Packages that must not load torch, even indirectly.
-NO_TORCH = ("communication", "network", "timing", "storage", "reports", "loss_logs", "tracking", "machine", "files")
+NO_TORCH = ("clock", "runs/storage", "runs/tracking", "reports", "extras/loss_logs", "base/machine", "base/files")
 
 #: The files that determine bytes and simulated times.
 TIMING_FILES = (
-    "simdist/network/*.py",
-    "simdist/communication/*.py",
-    "simdist/timing/*.py",
-    "simdist/engines/*.py",
-    "simdist/settings/units.py",
+    "simdist/_src/clock/network/*.py",
+    "simdist/_src/clock/communication/*.py",
+    "simdist/_src/clock/timing/*.py",
+    "simdist/_src/engines/*.py",
+    "simdist/_src/base/settings/units.py",
 )
 #: Functions of ``math`` and NumPy whose rounding depends on the processor or the C library.
 UNPORTABLE_FUNCTIONS = re.compile(
@@ -204,51 +159,51 @@ UNPORTABLE_FUNCTIONS = re.compile(
 
 #: The files that may read the wall clock, because they drive a run or wait for other processes.
 WALL_TIME = (
-    "simdist/storage/migration/data_hashes.py",  # formats the date of a file, and reads no clock
-    "simdist/engines/ipc/torch_transport.py",  # states timeouts, and reads no clock
-    "simdist/machine/cpu_load.py",
-    "simdist/machine/import_times.py",  # compares with the dates of files
-    "simdist/machine/signals.py",
-    "simdist/runs/builders.py",
-    "simdist/runs/session.py",
-    "simdist/runs/checkpointing.py",
-    "simdist/storage/output_folder.py",
-    "simdist/runs/event/record.py",
-    "simdist/launcher/driver/record.py",
-    "simdist/launcher/driver/folder.py",
-    "simdist/launcher/driver/script_hosts.py",
-    "simdist/launcher/block.py",
-    "simdist/launcher/host*.py",
-    "simdist/launcher/rank/compute_meters.py",
-    "simdist/launcher/rank/streams.py",
-    "simdist/ray/*.py",
-    "simdist/engines/ipc/rendezvous.py",
-    "simdist/commands/watch_command.py",
-    "simdist/commands/gpu_report.py",
-    "simdist/measurement/compute_clock.py",
-    "simdist/measurement/ranks.py",  # states a timeout
-    "simdist/testing/gpu_checks.py",
+    "simdist/_src/runs/storage/migration/data_hashes.py",  # formats the date of a file, and reads no clock
+    "simdist/_src/engines/ipc/torch_transport.py",  # states timeouts, and reads no clock
+    "simdist/_src/base/machine/cpu_load.py",
+    "simdist/_src/base/machine/import_times.py",  # compares with the dates of files
+    "simdist/_src/base/machine/signals.py",
+    "simdist/_src/runs/builders.py",
+    "simdist/_src/runs/session.py",
+    "simdist/_src/runs/checkpointing.py",
+    "simdist/_src/runs/storage/output_folder.py",
+    "simdist/_src/runs/event/record.py",
+    "simdist/_src/extras/launcher/driver/record.py",
+    "simdist/_src/extras/launcher/driver/folder.py",
+    "simdist/_src/extras/launcher/driver/script_hosts.py",
+    "simdist/_src/extras/launcher/block.py",
+    "simdist/_src/extras/launcher/host*.py",
+    "simdist/_src/extras/launcher/rank/compute_meters.py",
+    "simdist/_src/extras/launcher/rank/streams.py",
+    "simdist/_src/engines/ray/*.py",
+    "simdist/_src/engines/ipc/rendezvous.py",
+    "simdist/_src/frontend/commands/watch_command.py",
+    "simdist/_src/frontend/commands/gpu_report.py",
+    "simdist/_src/extras/measurement/compute_clock.py",
+    "simdist/_src/extras/measurement/ranks.py",  # states a timeout
+    "simdist/_src/frontend/checks/gpu_checks.py",
 )
 
 #: The only file that suspends a coroutine, and the files that may import it. Others use their mesh or worker.
-SUSPENDS = "simdist/program/suspend.py"
+SUSPENDS = "simdist/_src/worker/program/suspend.py"
 MAY_SUSPEND = (
-    "simdist/program/concurrency.py",
-    "simdist/program/interception.py",
-    "simdist/program/nonblocking.py",
-    "simdist/program/offers.py",
-    "simdist/program/repeats.py",
-    "simdist/program/repeated_calls.py",
-    "simdist/program/mesh.py",
-    "simdist/program/worker.py",
+    "simdist/_src/worker/program/concurrency.py",
+    "simdist/_src/worker/program/interception.py",
+    "simdist/_src/worker/program/nonblocking.py",
+    "simdist/_src/worker/program/offers.py",
+    "simdist/_src/worker/program/repeats.py",
+    "simdist/_src/worker/program/repeated_calls.py",
+    "simdist/_src/worker/program/mesh.py",
+    "simdist/_src/worker/program/worker.py",
 )
 
 #: The files that seed or check the global generators, which third-party optimizers and users' code draw from.
 SEEDS = (
-    "simdist/optimizers/torch_bridge/functional_step.py",
-    "simdist/launcher/rank/main.py",
-    "simdist/workloads/rng.py",
-    "simdist/workloads/user_rng_check.py",
+    "simdist/_src/training/optimizers/torch_bridge/functional_step.py",
+    "simdist/_src/extras/launcher/rank/main.py",
+    "simdist/_src/models/rng.py",
+    "simdist/_src/models/user_rng_check.py",
 )
 
 
@@ -279,7 +234,7 @@ def imports_of(file: str) -> tuple[Import, ...]:
             yield from (Import(alias.name, node.lineno, typing_only, late) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             module = "." * node.level + (node.module or "")
-            # `from simdist.runs import running` names a module, `from simdist.settings.units import Rate` does not
+            # An imported name can be a module itself.
             names = {name if (name := f"{module}.{alias.name}") in MODULES else module for alias in node.names}
             yield from (Import(name, node.lineno, typing_only, late) for name in sorted(names))
         late = late or isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
@@ -307,8 +262,8 @@ def matches(file: str, patterns: tuple[str, ...]) -> bool:
 
 
 def get_package(file: str) -> str:
-    """Return the subpackage that contains a file, or the name of a top-level module."""
-    return Path(file).parts[1].removesuffix(".py")
+    """Return the package in ``_src`` that contains a file, or "" for a public module."""
+    return Path(file).parts[2] if "/_src/" in file else ""
 
 
 def within(module: str, allowed: Collection[str]) -> bool:
@@ -333,40 +288,27 @@ def loaded_by(module: str) -> dict[str, str]:
 
 
 def test_tables_name_existing_files() -> None:
-    assert {get_package(file) for file in FILES} == {*PACKAGES, *COMMON_MODULES, "__init__", "__main__"}, (
-        "a package needs a line in PACKAGES"
-    )
     patterns = [pattern for users in LIBRARY_USERS.values() for pattern in users]
     for pattern in (*patterns, *TIMING_FILES, *WALL_TIME, SUSPENDS, *MAY_SUSPEND, *SEEDS):
         assert any(fnmatch(file, pattern) for file in FILES + SCRIPTS), pattern
 
 
-def test_package_table_has_no_cycle() -> None:
-    earlier: set[str] = set()
-    for package, others in PACKAGES.items():
-        assert set(others.split()) <= earlier, f"{package} imports a package that is listed after it"
-        earlier.add(package)
+def test_public_modules_only_export() -> None:
+    """Apart from the package's two entry points, the code is in ``_src``."""
+    public = {file for file in FILES if "/_src/" not in file} - {"simdist/__init__.py", "simdist/__main__.py"}
+    definitions = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
+    assert [file for file in public if any(isinstance(node, definitions) for node in nodes_of(file))] == []
 
 
-def test_imports_follow_the_package_table() -> None:
-    wrong = []
-    for file in FILES:
-        package = get_package(file)
-        for found in imports_of(file):
-            if found.module.startswith("."):
-                wrong.append(f"{file}:{found.line}: relative import")
-            if found.module.split(".")[0] != "simdist" or file in ("simdist/__init__.py", "simdist/__main__.py"):
-                continue
-            module = found.module.removeprefix("simdist").removeprefix(".")
-            if file.startswith(MIGRATION):
-                continue
-            allowed = (
-                {"__version__", "files"} | COMMON_MODULES
-                if package in COMMON_MODULES
-                else {package, *COMMON_MODULES, *PACKAGES[package].split()}
-            )
-            if module and not within(module, allowed):
-                wrong.append(f"{file}:{found.line}: {package} may not import {found.module}")
+def test_the_implementation_does_not_import_public_modules() -> None:
+    """Contributed methods do, because they are written as a user would write them."""
+    wrong = [
+        f"{file}:{found.line}: {found.module}"
+        for file in FILES
+        if "/_src/" in file and "/contrib/" not in file
+        for found in imports_of(file)
+        if found.module.startswith("simdist.") and not found.module.startswith("simdist._src.")
+    ]
     assert not wrong, "\n".join(wrong)
 
 
@@ -395,15 +337,16 @@ def test_private_members_stay_in_their_package() -> None:
 
 def test_only_one_function_tells_built_in_classes_from_others() -> None:
     assert [file for file in FILES if '__module__.startswith("simdist' in (ROOT / file).read_text("utf-8")] == [
-        "simdist/settings/__init__.py"
+        "simdist/_src/base/settings/__init__.py"
     ]
 
 
 def test_only_readers_of_stored_data_import_the_migration() -> None:
     outside = [file for file in FILES if not file.startswith(MIGRATION)]
-    migration = {"simdist.storage.migration"}
+    migration = {"simdist._src.runs.storage.migration"}
     importers = {file for file in outside for one in imports_of(file) if within(one.module, migration)}
-    assert importers == {f"simdist/{name}.py" for names in MIGRATION_CALLERS.values() for name in names.split()}
+    callers = {f"simdist/_src/{name}.py" for names in MIGRATION_CALLERS.values() for name in names.split()}
+    assert importers == callers | PICKLE_ENTRIES
 
 
 def test_modules_have_no_cycle() -> None:
@@ -423,7 +366,7 @@ def test_modules_have_no_cycle() -> None:
 def test_package_does_not_load_torch(package: str) -> None:
     wrong = []
     for module, file in MODULES.items():
-        found = loaded_by(module) if get_package(file) == package and file != STATE_MIGRATION else {}
+        found = loaded_by(module) if file.startswith(f"simdist/_src/{package}/") and file != STATE_MIGRATION else {}
         if name := next((name for name in found if within(name, ["torch"])), ""):
             way = [name]
             while found[way[-1]]:
@@ -432,9 +375,15 @@ def test_package_does_not_load_torch(package: str) -> None:
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.parametrize("module", ["simdist.api.training", "simdist.commands.cli", "simdist.runs.runner"])
+@pytest.mark.parametrize(
+    "module", ["simdist._src.frontend.api.training", "simdist._src.frontend.commands.cli", "simdist._src.runs.runner"]
+)
 def test_a_plain_run_loads_neither_planner_nor_launcher(module: str) -> None:
-    assert [name for name in loaded_by(module) if within(name, ["simdist.planner", "simdist.launcher"])] == []
+    assert [
+        name
+        for name in loaded_by(module)
+        if within(name, ["simdist._src.extras.planner", "simdist._src.extras.launcher"])
+    ] == []
 
 
 def test_plotting_scripts_import_only_results() -> None:
@@ -449,7 +398,12 @@ def test_plotting_scripts_import_only_results() -> None:
         for file in SCRIPTS
         if file.startswith("analysis/") and not matches(file, COMPARISON_SCRIPTS) and not is_scenario(file)
     ]
-    allowed = {"simdist.files.formats", "simdist.storage", "simdist.reports", "simdist.studies.comparison"}
+    allowed = {
+        "simdist._src.base.files.formats",
+        "simdist._src.runs.storage",
+        "simdist._src.reports",
+        "simdist._src.extras.studies.comparison",
+    }
     wrong = [
         f"{file}:{found.line}: {found.module}"
         for file in scripts
@@ -524,7 +478,7 @@ def test_wall_clock_and_global_generators_are_confined() -> None:
 
 
 def test_timing_code_avoids_platform_dependent_rounding() -> None:
-    """simdist/network/lognormal.py has portable replacements."""
+    """simdist/_src/clock/network/lognormal.py has portable replacements."""
     wrong = [
         f"{file}:{node.lineno}: {ast.unparse(node)}: not the same bits on every processor"
         for file in FILES
@@ -541,7 +495,7 @@ def test_kernels_take_leading_worker_axes() -> None:
     wrong = [
         f"{file}:{node.lineno}: .{node.attr}: {instead[node.attr]}"
         for file in FILES
-        if get_package(file) in ("optimizers", "linalg")
+        if "/optimizers/" in file or "/linalg/" in file
         for node in nodes_of(file)
         if isinstance(node, ast.Attribute) and node.attr in instead
     ]
@@ -565,7 +519,7 @@ def test_modules_and_public_definitions_have_docstrings() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.parametrize("module", ["simdist", "simdist.commands.cli"])
+@pytest.mark.parametrize("module", ["simdist", "simdist._src.frontend.commands.cli"])
 def test_light_imports(module: str) -> None:
     """``simdist --help`` does not wait for torch."""
     heavy = {"torch", "ray", "matplotlib", "pyarrow", "pandas"}

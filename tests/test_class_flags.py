@@ -4,11 +4,11 @@ import pytest
 import torch
 
 from simdist import Scenario
+from simdist._src.base.settings import is_built_in
+from simdist._src.runs.sweep.branching import find_branching_obstacle
+from simdist._src.worker.program.purity_checks import isolate_inputs
 from simdist.optimizers import SGD
-from simdist.program.purity_checks import isolate_inputs
-from simdist.runs.sweep.branching import find_branching_obstacle
 from simdist.schedules import EveryStep
-from simdist.settings import is_built_in
 
 
 class InheritingSGD(SGD):

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from simdist import __version__
-from simdist.errors import DISTRIBUTION
-from simdist.files.yaml_io import parse_yaml
+from simdist._src.base.errors import DISTRIBUTION
+from simdist._src.base.files.yaml_io import parse_yaml
 
 ROOT = Path(__file__).parents[1]
 

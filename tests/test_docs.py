@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from simdist.files import size_limits
-from simdist.machine import limits
+from simdist._src.base.files import size_limits
+from simdist._src.base.machine import limits
 from tests.pages.blocks import PAGES, SHELLS, blocks_of
 
 ROOT = Path(__file__).parents[1]

@@ -31,8 +31,13 @@ def test_offers_and_internal_imports_are_recognized():
     text = "Subclass it, as [X](../simdist/x.py) does.\n\n[`y.py`](../simdist/y.py) has the formulas."
     assert find_examples("catalogue.md", text) == {"simdist/x.py"}
     assert find_examples("write_a_method.md", text) == {"simdist/x.py", "simdist/y.py"}
-    source = "import simdist, simdist.settings.units\nfrom simdist.optimizers import Rule, stacks"
-    assert find_undocumented_imports(source) == {("simdist.settings.units", ""), ("simdist.optimizers", "stacks")}
+    source = (
+        "import simdist, simdist._src.base.settings.units\nfrom simdist._src.training.optimizers import Rule, stacks"
+    )
+    assert find_undocumented_imports(source) == {
+        ("simdist._src.base.settings.units", ""),
+        ("simdist.optimizers", "stacks"),
+    }
 
 
 def test_offered_examples_use_the_api():

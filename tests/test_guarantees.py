@@ -7,13 +7,13 @@ import pytest
 import torch
 
 import simdist
-from simdist.runs.builders import build_task
-from simdist.scenario.loading import override
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario.loading import override
 from tests.models.plain_loop import plain_loop
-from tests.parallelism import test_fsdp_streams as streams
-from tests.parallelism.fsdp_streams import ends, noted
-from tests.parallelism.real_fsdp import fake_processes, train
-from tests.parallelism.test_real_fsdp import CUTS, scenario
+from tests.training.parallelism import test_fsdp_streams as streams
+from tests.training.parallelism.fsdp_streams import ends, noted
+from tests.training.parallelism.real_fsdp import fake_processes, train
+from tests.training.parallelism.test_real_fsdp import CUTS, scenario
 
 pytestmark = pytest.mark.external
 

@@ -63,7 +63,7 @@ def test_cited_paths_exist(page: str) -> None:
 
 
 def test_architecture_page_matches_packages() -> None:
-    """The page gives paths relative to ``simdist/`` and must list every package."""
+    """The page gives paths relative to ``simdist/_src/`` and must list every package."""
     cited = set(re.findall(r"`([\w/]+(?:/|\.py))`", (ROOT / "docs" / "architecture.md").read_text("utf-8")))
-    assert [path for path in cited if not (ROOT / "simdist" / path).exists() and not (ROOT / path).exists()] == []
-    assert {f"{file.parent.name}/" for file in ROOT.glob("simdist/*/__init__.py")} <= cited
+    assert [path for path in cited if not (ROOT / "simdist/_src" / path).exists() and not (ROOT / path).exists()] == []
+    assert {f"{file.parent.name}/" for file in ROOT.glob("simdist/_src/*/__init__.py")} <= cited

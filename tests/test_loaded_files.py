@@ -4,7 +4,7 @@ import gc
 import sys
 from types import SimpleNamespace
 
-from simdist.settings import registry
+from simdist._src.base.settings import registry
 
 
 def test_user_files_are_listed_while_another_thread_imports(tmp_path, monkeypatch):

@@ -13,14 +13,14 @@ from docs.generator.reference import NO_EFFECT_CONDITIONS, render_pages, render_
 from docs.generator.reference_api import format_docstring
 from docs.generator.reference_combinations import describe_combinations
 from docs.generator.reference_entries import render_docstring, render_entries
-from simdist.codecs import codecs
-from simdist.commands.catalogue import COMPONENT_CHAPTERS
-from simdist.commands.list_command import CATALOG_FILE, render_catalog
-from simdist.commands.shell_completion import scenario_keys
-from simdist.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
-from simdist.scenario.privacy import NOISE
-from simdist.scenario.schema_docs import describe_settings
-from simdist.settings import Settings
+from simdist._src.base.settings import Settings
+from simdist._src.frontend.commands.catalogue import COMPONENT_CHAPTERS
+from simdist._src.frontend.commands.list_command import CATALOG_FILE, render_catalog
+from simdist._src.frontend.commands.shell_completion import scenario_keys
+from simdist._src.runs.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
+from simdist._src.runs.scenario.privacy import NOISE
+from simdist._src.runs.scenario.schema_docs import describe_settings
+from simdist._src.worker.codecs import codecs
 
 DOCS = Path(__file__).parents[1] / "docs"
 
@@ -46,7 +46,7 @@ def test_every_method_gives_its_paper_and_bytes():
 
 
 def test_every_method_names_its_tests_and_only_commits_that_they_record():
-    recorded = (DOCS.parent / "tests/optimizers/recorded_outputs.py").read_text("utf-8")
+    recorded = (DOCS.parent / "tests/training/optimizers/recorded_outputs.py").read_text("utf-8")
     for cls in [*METHODS, *list_classes(ATTACK, NOISE)]:
         claim = render_docstring(cls).partition("**Checked against:**")[2]
         tests = "".join((DOCS / path).read_text("utf-8") for path in re.findall(r"\((\.\./tests/\S+\.py)\)", claim))
@@ -126,7 +126,7 @@ def test_api_page_lists_the_members_that_the_examples_override():
     listed = {values[name]: members.findall(text) for _, name, text in entries if inspect.isclass(values[name])}
     assert "former" not in listed[values["Rule"]]
     missing = set()
-    for file in [*DOCS.parent.glob("scenarios/*.py"), *DOCS.parent.glob("simdist/contrib/*.py")]:
+    for file in [*DOCS.parent.glob("scenarios/*.py"), *DOCS.parent.glob("simdist/_src/extras/catalog/contrib/*.py")]:
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             for base in (values.get(ast.unparse(one)) for one in getattr(node, "bases", ())):
                 known = {name for cls in getattr(base, "__mro__", ()) for name in listed.get(cls, ())}

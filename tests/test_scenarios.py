@@ -18,16 +18,16 @@ import torch
 
 from scenarios import scaling
 from simdist import run as run_scenario
-from simdist.commands.cli import app
-from simdist.files.yaml_io import parse_yaml
-from simdist.planner.published_losses import PUBLISHED_LOSSES
-from simdist.runs.sweep.runner import expand_sweep
-from simdist.scenario import Scenario, Sweep
-from simdist.scenario.loading import load, load_scenario, parse_set
-from simdist.storage.migration.steps import upgrade_settings
-from simdist.studies.loading import load_study
-from simdist.studies.overrides import override_study
-from simdist.studies.validation import check_study
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.planner.published_losses import PUBLISHED_LOSSES
+from simdist._src.extras.studies.loading import load_study
+from simdist._src.extras.studies.overrides import override_study
+from simdist._src.extras.studies.validation import check_study
+from simdist._src.frontend.commands.cli import app
+from simdist._src.runs.scenario import Scenario, Sweep
+from simdist._src.runs.scenario.loading import load, load_scenario, parse_set
+from simdist._src.runs.storage.migration.steps import upgrade_settings
+from simdist._src.runs.sweep.runner import expand_sweep
 
 HERE = Path(__file__).resolve().parent.parent / "scenarios"
 #: The one script that plans instead of defining a scenario.
@@ -200,7 +200,16 @@ def test_saved_scenario_reproduces_the_run_in_another_process(tmp_path: Path) ->
     """In another process and another folder: the file is found by the path that was saved."""
     file = HERE / "custom_optimizer.py"
     first = run(file, tmp_path / "first", small(file))
-    again = [sys.executable, "-W", "error", "-m", "simdist.commands.cli", "run", str(tmp_path / "first"), "--quiet"]
+    again = [
+        sys.executable,
+        "-W",
+        "error",
+        "-m",
+        "simdist._src.frontend.commands.cli",
+        "run",
+        str(tmp_path / "first"),
+        "--quiet",
+    ]
     subprocess.run([*again, "--out", "again"], cwd=tmp_path, check=True, capture_output=True)
     second = json.loads((tmp_path / "again" / "summary.json").read_text())
     for key in ("params_sha256", "ledger_sha256", "simulated_seconds", "final_val_loss"):

@@ -7,13 +7,14 @@ from tests.changed_tests import select_tests
 from tests.quick_selection import choose_tests
 
 SOURCES = {
-    "simdist/__init__.py": "from simdist.api.training import run\nfrom simdist.api.planning import plan",
-    "simdist/api/training.py": "def run():\n    from simdist.engines import inline",
-    "simdist/api/planning.py": "import simdist.planner.core",
+    "simdist/__init__.py": "from simdist._src.frontend.api.training import run\n"
+    "from simdist._src.frontend.api.planning import plan",
+    "simdist/_src/frontend/api/training.py": "def run():\n    from simdist._src.engines import inline",
+    "simdist/_src/frontend/api/planning.py": "import simdist._src.extras.planner.core",
     "tests/runs/helper.py": "import simdist\nsimdist.run",
     "tests/runs/test_run.py": "from tests.runs.helper import train",
     "tests/sites/test_plan.py": "from simdist import plan",
-    "tests/codecs/test_by_name.py": "",
+    "tests/worker/codecs/test_by_name.py": "",
     "tests/pages/test_blocks.py": "",
 }
 
@@ -21,13 +22,13 @@ SOURCES = {
 @pytest.mark.parametrize(
     ("changed", "folders"),
     [
-        ("simdist/engines/inline.py", "runs"),
-        ("simdist/planner/core.py", "sites"),
+        ("simdist/_src/engines/inline.py", "runs"),
+        ("simdist/_src/extras/planner/core.py", "sites"),
         ("simdist/__init__.py", "runs sites"),
-        ("simdist/codecs/sign.py", "codecs"),
+        ("simdist/_src/worker/codecs/sign.py", "worker"),
         ("tests/sites/test_plan.py", "sites"),
         ("README.md", "pages"),
-        ("pyproject.toml", "codecs pages runs sites"),
+        ("pyproject.toml", "pages runs sites worker"),
         ("LICENSE", ""),
     ],
 )
@@ -41,13 +42,13 @@ def test_the_quick_suite_buys_the_most_new_lines_and_pays_a_fixture_once():
 
     records = {
         "tests/history/x::required": record(2),
-        "tests/timing/x::cheap_core": record(0.1),
+        "tests/clock/timing/x::cheap_core": record(0.1),
         "fixture": record(2, "timing/a:1"),
-        "tests/api/x::first_user": record(0.01, fixtures=["fixture"]),
-        "tests/api/x::second_user": record(0.01, fixtures=["fixture"]),
-        "tests/api/x::broad": record(1, "api/a:1", "api/a:2", "api/a:3", "api/a:4"),
-        "tests/api/x::duplicate": record(1, "api/a:1", "api/a:2", "api/a:3"),
-        "tests/api/x::outside_core": record(2, "api/b:1", "api/b:2"),
+        "tests/frontend/api/x::first_user": record(0.01, fixtures=["fixture"]),
+        "tests/frontend/api/x::second_user": record(0.01, fixtures=["fixture"]),
+        "tests/frontend/api/x::broad": record(1, "api/a:1", "api/a:2", "api/a:3", "api/a:4"),
+        "tests/frontend/api/x::duplicate": record(1, "api/a:1", "api/a:2", "api/a:3"),
+        "tests/frontend/api/x::outside_core": record(2, "api/b:1", "api/b:2"),
     }
     chosen = {test.partition("::")[2] for test in choose_tests(records, budget=5.5)}
     assert chosen == {"required", "cheap_core", "first_user", "second_user", "broad"}

@@ -2,9 +2,9 @@
 
 import pytest
 
+from simdist._src.base.settings import validate_stored_fields
 from simdist.errors import InputError
 from simdist.network import Star
-from simdist.settings import validate_stored_fields
 
 
 def test_stored_values_are_converted():

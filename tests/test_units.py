@@ -2,7 +2,7 @@
 
 import pytest
 
-from simdist.settings.units import parse_count, parse_rate, parse_size, parse_time
+from simdist._src.base.settings.units import parse_count, parse_rate, parse_size, parse_time
 
 
 @pytest.mark.parametrize(

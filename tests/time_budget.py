@@ -26,8 +26,8 @@ MIN_RECORDED_SECONDS = 1.0
 COMPLETE = (
     "tests/history/",
     "tests/runs/test_closed_form_bytes.py",
-    "tests/schedules/test_invariants.py::test_bytes_between_replicas_equal_the_closed_form",
-    "tests/schedules/test_invariants.py::test_run_resumed_on_ray_equals_a_retimed_inline_run",
+    "tests/training/schedules/test_invariants.py::test_bytes_between_replicas_equal_the_closed_form",
+    "tests/training/schedules/test_invariants.py::test_run_resumed_on_ray_equals_a_retimed_inline_run",
     "tests/engines/test_checkpoint_state.py",
     "tests/compat/test_checkpoints.py::test_resume_continues_from_saved_state",
     "tests/compat/test_folders.py::test_load_and_retime",

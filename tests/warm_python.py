@@ -29,10 +29,10 @@ PRELOADED = (
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.run",
-    "simdist.launcher.host",
+    "simdist._src.extras.launcher.host",
     "simdist.optim",
-    "simdist.planner.core",
-    "simdist.runs.runner",
+    "simdist._src.extras.planner.core",
+    "simdist._src.runs.runner",
 )
 #: The environment before any test has changed it. A launch with the default seed has the same hash seed.
 _ENVIRONMENT = {"PYTHONHASHSEED": "0", **os.environ, "OMP_NUM_THREADS": "1"}

@@ -10,7 +10,7 @@ from typing import Any
 from matplotlib.axes import Axes
 
 from analysis.benchmarks.case import MEMORY, STEP
-from simdist.reports.figures.style import (
+from simdist._src.reports.figures.style import (
     LineStyle,
     add_line_legend,
     line_styles,

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from analysis.benchmarks.case import ROOT, Case, Question, Round, Sample, Side
-from simdist.errors import DISTRIBUTION
+from simdist._src.base.errors import DISTRIBUTION
 
 PACKAGES = (DISTRIBUTION, "torch", "numpy", "numba", "ray", "pyarrow", "pandas")
 #: Environment variable that holds a side's launch time on the system-wide clock.

@@ -20,10 +20,10 @@ from typing import Any
 import torch
 
 from analysis.fidelity.published.pricing import codec_seconds
-from simdist.codecs import Codec, codec_named
-from simdist.errors import SimdistError
-from simdist.files.yaml_io import dump_yaml
-from simdist.timing.compute.settings import ComputeSettings
+from simdist._src.base.errors import SimdistError
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.clock.timing.compute.settings import ComputeSettings
+from simdist._src.worker.codecs import Codec, codec_named
 
 
 def measure(codec: Codec, numbers: int, repeats: int, device: str) -> tuple[float, float]:

@@ -20,13 +20,13 @@ from analysis.findings.intervals import design as intervals
 from analysis.findings.ladder import design as ladder
 from analysis.findings.ladder.train import read_rows
 from simdist import Scenario
-from simdist.planner.model_replacement import build_plan_points
-from simdist.planner.real_size import compare_plans
-from simdist.reports.compare.multiplier import TokenMultiplier
-from simdist.runs.sites import SiteLayout
-from simdist.scenario.overrides import override
-from simdist.studies.real_size import carry_settings
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.planner.model_replacement import build_plan_points
+from simdist._src.extras.planner.real_size import compare_plans
+from simdist._src.extras.studies.real_size import carry_settings
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.reports.compare.multiplier import TokenMultiplier
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.sites import SiteLayout
 
 _TWO_BITS = {"name": "error_feedback", "codec": "minmax(bits=2)"}
 

@@ -21,10 +21,10 @@ import numpy as np
 import pandas as pd
 import torch
 
-from simdist.api import results as api
-from simdist.reports.compare.timings import key_without_bandwidth
-from simdist.storage.run_reader import Run, find_runs
-from simdist.studies.loading import load_study
+from simdist._src.extras.studies.loading import load_study
+from simdist._src.frontend.api import results as api
+from simdist._src.reports.compare.timings import key_without_bandwidth
+from simdist._src.runs.storage.run_reader import Run, find_runs
 
 
 def tuning(study: Path) -> Iterator[dict[str, Any]]:

@@ -10,11 +10,11 @@ import numpy as np
 
 from analysis.findings.recompute import HERE, LOW_RANK, read, step_seconds
 from scenarios import encoded_optimizers
-from simdist.reports.compare.comparison import compare_runs
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.style import DPI
-from simdist.storage.run_reader import Retiming, Run, get_conditions
+from simdist._src.reports.compare.comparison import compare_runs
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.style import DPI
+from simdist._src.runs.storage.run_reader import Retiming, Run, get_conditions
 
 IMAGES = HERE.parents[1] / "docs" / "images"
 #: the optimizers of scenarios/encoded_optimizers.py, here in 16 bits

@@ -29,7 +29,7 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
-from simdist.files.formats.markdown import format_markdown_table
+from simdist._src.base.files.formats.markdown import format_markdown_table
 
 HERE = Path(__file__).parent
 #: key columns of the tables that must have the same rows for every method

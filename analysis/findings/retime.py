@@ -25,8 +25,8 @@ from analysis.findings.recompute import HERE
 from analysis.findings.step_times import list_rates, measure_methods
 from scenarios import encoded_optimizers, token_budget_study
 from simdist import Scenario, StudySettings, Sweep
-from simdist.planner.one_site_run import is_exact, record_one_site
-from simdist.scenario.overrides import override
+from simdist._src.extras.planner.one_site_run import is_exact, record_one_site
+from simdist._src.runs.scenario.overrides import override
 
 _RATES = list_rates(1e6, 1e10)
 

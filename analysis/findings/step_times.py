@@ -16,8 +16,8 @@ import pandas as pd
 
 import simdist
 from simdist import Scenario
-from simdist.scenario.overrides import override
-from simdist.storage.run_reader import get_bandwidth
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.run_reader import get_bandwidth
 
 #: The fewest micro-batches over which a time is averaged, because the touched rows of an embedding vary.
 _MICRO_BATCHES = 24

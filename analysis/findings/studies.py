@@ -25,10 +25,10 @@ from analysis.findings.recompute import CONTESTANTS, EQUAL_STEPS, LOW_RANK, PAPE
 from scenarios import encoded_optimizers, optimizers_study
 from scenarios.optimizers_study import CODE, RATIOS, around
 from simdist import Scenario, StudySettings, TuningSettings
-from simdist.commands.report_command import report_command
-from simdist.errors import SimdistError
+from simdist._src.base.errors import SimdistError
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.runs.scenario.loading import override
 from simdist.optimizers import AdaOrthDion
-from simdist.scenario.loading import override
 
 HERE = Path(__file__).parent
 FIRST = optimizers_study.study()

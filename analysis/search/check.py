@@ -16,15 +16,15 @@ from statistics import geometric_mean, median
 from typing import Any
 
 from analysis.search.grid import MULTIPLIERS, list_grid
-from simdist.planner.cache_entries import caching_recordings
-from simdist.planner.contenders import choose_contenders, get_least_multiplier, list_ladder
-from simdist.planner.core import plan
-from simdist.planner.families import ADAMW, MUON, ORTH_DION
-from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.planner.ranking import rank_methods
-from simdist.reports.compare.planned_studies import LadderStep
-from simdist.runs.sites import SiteLayout
-from simdist.studies.neighbors import choose_neighbors
+from simdist._src.extras.planner.cache_entries import caching_recordings
+from simdist._src.extras.planner.contenders import choose_contenders, get_least_multiplier, list_ladder
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.families import ADAMW, MUON, ORTH_DION
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist._src.extras.planner.ranking import rank_methods
+from simdist._src.extras.studies.neighbors import choose_neighbors
+from simdist._src.reports.compare.planned_studies import LadderStep
+from simdist._src.runs.sites import SiteLayout
 
 PLANS = Path(__file__).with_name("plans.json")
 #: By model, the GPUs at each of the four sites.

@@ -12,12 +12,12 @@ import csv
 from pathlib import Path
 
 import simdist
-from simdist.planner.contenders import describe_toy, describe_toy_method
-from simdist.planner.families import FAMILIES, ModelShape, Setting
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.token_multipliers import measure_token_multipliers
-from simdist.runs.sites import SiteLayout
+from simdist._src.extras.planner.contenders import describe_toy, describe_toy_method
+from simdist._src.extras.planner.families import FAMILIES, ModelShape, Setting
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.token_multipliers import measure_token_multipliers
+from simdist._src.runs.sites import SiteLayout
 
 MULTIPLIERS = Path(__file__).with_name("multipliers.csv")
 SEEDS = (0, 1, 2)

@@ -18,10 +18,10 @@ from scipy.optimize import minimize
 from analysis.toy.measure import MULTIPLIERS_FILE, count_steps, list_studies
 from analysis.toy.published import Method, list_published
 from analysis.toy.tune import SHAPE
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.compare.extrapolation import FITTED, QUANTILE
-from simdist.reports.compare.multiplier import MethodKind
-from simdist.reports.compare.uncertainty import USUAL_STEP_DIFFERENCE
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.reports.compare.extrapolation import FITTED, QUANTILE
+from simdist._src.reports.compare.multiplier import MethodKind
+from simdist._src.reports.compare.uncertainty import USUAL_STEP_DIFFERENCE
 
 TOY_PARAMETERS = 82_112
 #: The check on published ladders is reported for steps below and above this ratio of sizes.

@@ -17,10 +17,10 @@ import simdist
 from analysis.search.grid import describe_base
 from analysis.toy.published import Method, list_published
 from analysis.toy.tune import SHAPE
-from simdist.planner.contenders import MIN_STEPS, describe_toy_method
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.planned_studies import FEW_ROUNDS
-from simdist.reports.compare.token_multipliers import measure_token_multipliers
+from simdist._src.extras.planner.contenders import MIN_STEPS, describe_toy_method
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.planned_studies import FEW_ROUNDS
+from simdist._src.reports.compare.token_multipliers import measure_token_multipliers
 
 MULTIPLIERS_FILE = Path(__file__).with_name("multipliers.csv")
 SEEDS = (0, 1, 2)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from simdist.planner.families import FAMILIES, Knobs, Setting
-from simdist.planner.published_losses import PUBLISHED_LOSSES
+from simdist._src.extras.planner.families import FAMILIES, Knobs, Setting
+from simdist._src.extras.planner.published_losses import PUBLISHED_LOSSES
 
 #: A final loss is taken to be proportional to the tokens to the power of minus this.
 LOSS_EXPONENT = 0.044

@@ -19,12 +19,12 @@ from typing import Any
 
 import simdist
 from analysis.search.grid import describe_base
-from simdist.errors import Diverged, InputError
-from simdist.planner.families import FAMILIES, Knobs, ModelShape, Setting
-from simdist.scenario.default_grids import build_default_grids
-from simdist.scenario.overrides import override
-from simdist.studies.grid import TuningGrid
-from simdist.studies.search import CoordinateSearch, RunLosses
+from simdist._src.base.errors import Diverged, InputError
+from simdist._src.extras.planner.families import FAMILIES, Knobs, ModelShape, Setting
+from simdist._src.extras.studies.grid import TuningGrid
+from simdist._src.extras.studies.search import CoordinateSearch, RunLosses
+from simdist._src.runs.scenario.default_grids import build_default_grids
+from simdist._src.runs.scenario.overrides import override
 
 TRIALS_FILE = Path(__file__).with_name("trials.csv")
 SETTINGS_FILE = Path(simdist.__file__).parent / "planner" / "toy_settings.json"

@@ -17,10 +17,10 @@ from statistics import median
 import numpy as np
 import pandas as pd
 
-from simdist.reports.compare.budgets import find_unit_budget
-from simdist.reports.compare.comparison import Comparison, compare
-from simdist.reports.compare.loss_metrics import final_loss
-from simdist.reports.compare.methods import Method
+from simdist._src.reports.compare.budgets import find_unit_budget
+from simdist._src.reports.compare.comparison import Comparison, compare
+from simdist._src.reports.compare.loss_metrics import final_loss
+from simdist._src.reports.compare.methods import Method
 
 DRAWS = 500
 

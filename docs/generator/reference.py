@@ -11,16 +11,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args
 
-from simdist.codecs import Codec, codecs
-from simdist.commands.catalogue import COMPONENT_CHAPTERS
-from simdist.commands.list_command import CATALOG_FILE, render_catalog
-from simdist.optimizers.base import Rule
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
-from simdist.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
-from simdist.scenario.launch_settings import ScriptSettings
-from simdist.scenario.privacy import NOISE
-from simdist.scenario.schema_docs import SettingDoc, describe_settings
-from simdist.settings.registry import Registry, get_doc_summary
+from simdist._src.base.settings.registry import Registry, get_doc_summary
+from simdist._src.frontend.commands.catalogue import COMPONENT_CHAPTERS
+from simdist._src.frontend.commands.list_command import CATALOG_FILE, render_catalog
+from simdist._src.runs.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
+from simdist._src.runs.scenario.launch_settings import ScriptSettings
+from simdist._src.runs.scenario.privacy import NOISE
+from simdist._src.runs.scenario.schema_docs import SettingDoc, describe_settings
+from simdist._src.training.optimizers.base import Rule
+from simdist._src.training.optimizers.torch_bridge.adapter import TorchOptimizer
+from simdist._src.worker.codecs import Codec, codecs
 
 from .reference_api import render_api
 from .reference_combinations import describe_combinations, render_combinations

@@ -18,7 +18,7 @@ _NAMES = {
         "Tensors",
         "aggregate_vectors",
     ],
-    "simdist.codecs": ["pack", "unpack", "Codec", "Noise", "Payload", "VariableLengthCodec"],
+    "simdist.codecs": ["pack", "unpack", "to_bytes", "from_bytes", "Codec", "Noise", "Payload", "VariableLengthCodec"],
     "simdist.codecs.config": ["CodecName"],
     "simdist.communication.algorithms": ["Moves", "Phase", "Plan", "Ring"],
     "simdist.errors": ["InputError"],

@@ -1,14 +1,14 @@
-"""The reference's statements about what combines, rendered from :mod:`simdist.scenario.combinations`."""
+"""The reference's statements about what combines, rendered from :mod:`simdist._src.runs.scenario.combinations`."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
 
-from simdist.scenario import SCHEDULE, MeshSettings
-from simdist.scenario.combinations import EXCLUSIONS, FEATURES, list_unsupported
+from simdist._src.runs.scenario import SCHEDULE, MeshSettings
+from simdist._src.runs.scenario.combinations import EXCLUSIONS, FEATURES, list_unsupported
+from simdist._src.training.schedules.schedule import Conflicts
 from simdist.schedules import Schedule
-from simdist.schedules.schedule import Conflicts
 
 from .reference_entries import format_table, link_names
 

@@ -14,8 +14,8 @@ from functools import cache
 
 from pydantic import BaseModel
 
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.scenario.schema_docs import SettingDoc, convert_markup, describe_settings
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.runs.scenario.schema_docs import SettingDoc, convert_markup, describe_settings
 
 LABELS = ("Paper", "Bytes", "Deviations", "Checked against")
 _ARXIV_ID = r"\d{4}\.\d{5}"

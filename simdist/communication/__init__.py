@@ -1,4 +1,5 @@
-"""Byte accounting for communication: collective algorithms, tensor-free operation records and the transfer log.
+"""Byte accounting for communication."""
 
-This package counts bytes only; :mod:`simdist.timing` converts them to simulated time.
-"""
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

@@ -1,18 +1,8 @@
-"""FSDP2-style parameter sharding, gradient reduction and the training step of a model replica."""
+"""Parameter sharding and the training step of a model replica."""
 
-from simdist.parallelism.grad_clipping import clipped
-from simdist.parallelism.grad_reduction import Compressions, Reduction
-from simdist.parallelism.layout import GradientSync, Layout, Values
-from simdist.parallelism.precision import Precision
-from simdist.parallelism.unit_layout import Piece
+from simdist._src.base.settings.registry import export_lazily
+from simdist._src.training.parallelism import Values
 
-__all__ = [
-    "Compressions",
-    "GradientSync",
-    "Layout",
-    "Piece",
-    "Precision",
-    "Reduction",
-    "Values",
-    "clipped",
-]
+__all__ = ["Values"]
+
+export_lazily(__name__)

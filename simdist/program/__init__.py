@@ -1,12 +1,8 @@
-"""The API for the code that each simulated worker runs: collectives on mesh axes, messages and compute.
+"""What the code of a simulated worker can request: collectives on mesh axes, messages and compute."""
 
-This package does not depend on any engine, so the same program runs on all of them.
-"""
+from simdist._src.base.settings.registry import export_lazily
+from simdist._src.worker.program import Axis, Handle, MeshShape, StepPattern, Worker, together
 
-from simdist.program.mesh import Axis, Mesh, MeshShape
-from simdist.program.nonblocking import Handle
-from simdist.program.step_pattern import StepPattern
-from simdist.program.transfer_labels import Label
-from simdist.program.worker import Gradients, Worker, together
+__all__ = ["Axis", "Handle", "MeshShape", "StepPattern", "Worker", "together"]
 
-__all__ = ["Axis", "Gradients", "Handle", "Label", "Mesh", "MeshShape", "StepPattern", "Worker", "together"]
+export_lazily(__name__)

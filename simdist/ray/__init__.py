@@ -1,1 +1,5 @@
-"""Ray integration: actors that each host several simulated workers, and tasks. No other package uses Ray directly."""
+"""Ray integration."""
+
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

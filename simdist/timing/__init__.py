@@ -1,1 +1,5 @@
-"""Simulation of how long compute and communication take, from operation sizes and FLOP counts, without tensors."""
+"""Simulated time."""
+
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

@@ -1,30 +1,21 @@
-"""Workloads: models with their data and loss, registered by name."""
+"""Workloads: models with their data and loss."""
 
 from typing import TYPE_CHECKING
 
-from simdist.settings.registry import export_lazily
-from simdist.workloads.partition import Partition
-from simdist.workloads.workload import ParamSpec, Role, Task, Unit, Workload, workloads
+from simdist._src.base.settings.registry import export_lazily
+from simdist._src.models import BUILT_IN, ParamSpec, Task, Unit, Workload
 
 if TYPE_CHECKING:
-    from simdist.workloads.byte_gpt import ByteGPT as ByteGPT
-    from simdist.workloads.decoder import Decoder as Decoder
-    from simdist.workloads.digits import Digits as Digits
-    from simdist.workloads.lora import LoRA as LoRA
-    from simdist.workloads.synthetic_regression import Teacher as Teacher
-    from simdist.workloads.transformers import Transformers as Transformers
-    from simdist.workloads.user_module import ModuleWorkload as ModuleWorkload
+    from simdist._src.models.byte_gpt import ByteGPT as ByteGPT
+    from simdist._src.models.decoder import Decoder as Decoder
+    from simdist._src.models.digits import Digits as Digits
+    from simdist._src.models.lora import LoRA as LoRA
+    from simdist._src.models.synthetic_regression import Teacher as Teacher
+    from simdist._src.models.transformers import Transformers as Transformers
+    from simdist._src.models.user_module import ModuleWorkload as ModuleWorkload
 
-__all__ = ["ParamSpec", "Partition", "Role", "Task", "Unit", "Workload", "workloads"]
+__all__ = ["ParamSpec", "Task", "Unit", "Workload"]
 
-_WORKLOADS = {
-    "byte_gpt": "simdist.workloads.byte_gpt:ByteGPT",
-    "decoder": "simdist.workloads.decoder:Decoder",
-    "digits": "simdist.workloads.digits:Digits",
-    "teacher": "simdist.workloads.synthetic_regression:Teacher",
-    "transformers": "simdist.workloads.transformers:Transformers",
-    "module": "simdist.workloads.user_module:ModuleWorkload",
-}
+_OTHER_EXPORTS = ("simdist._src.models.lora:LoRA",)
 
-workloads.declare_lazily(_WORKLOADS)
-export_lazily(__name__, [*_WORKLOADS.values(), "simdist.workloads.lora:LoRA"])
+export_lazily(__name__, [*BUILT_IN.values(), *_OTHER_EXPORTS])

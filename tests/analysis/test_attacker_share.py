@@ -5,9 +5,9 @@ import torch
 
 import simdist
 from analysis.attacker_share import ROOT, collect_curves, draw_curves
-from simdist.runs.builders import build_task
-from simdist.scenario.loading import load_scenario
-from simdist.scenario.overrides import override
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario.loading import load_scenario
+from simdist._src.runs.scenario.overrides import override
 
 
 @pytest.mark.slow

@@ -42,10 +42,10 @@ from analysis.benchmarks.sides import federated_data, gpu_step
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
 from analysis.benchmarks.sides.report import sum_descendant_pss
-from simdist.engines.engine import LocalEngine
-from simdist.program.state_serialization import iter_tensors
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario.loading import load_scenario
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario.loading import load_scenario
+from simdist._src.worker.program.state_serialization import iter_tensors
 from tests.warm_python import WarmPython
 
 SILENT = measuring.Sampler(1, lambda text: None)

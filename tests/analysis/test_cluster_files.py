@@ -16,7 +16,7 @@ import jsonschema
 import pytest
 import yaml
 
-from simdist.scenario.loading import load, parse_over
+from simdist._src.runs.scenario.loading import load, parse_over
 from tests.analysis.rayjob_schema import RAYJOB
 
 HERE = Path(__file__).parents[2] / "analysis" / "cluster"
@@ -163,7 +163,7 @@ def commands(name: str) -> list[list[str]]:
 def test_the_commands_shown_are_ones_that_simdist_understands(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    from simdist.commands.cli import app
+    from simdist._src.frontend.commands.cli import app
 
     (command,) = commands(name)
     monkeypatch.chdir(SCENARIOS)
@@ -183,7 +183,7 @@ def test_the_commands_shown_are_ones_that_simdist_understands(
 
 
 def test_the_slurm_job_can_be_repeated(tmp_path, monkeypatch):
-    from simdist.commands.cli import app
+    from simdist._src.frontend.commands.cli import app
 
     command = shlex.split((HERE / "slurm.sh").read_text("utf-8"), comments=True)
     assert command[:3] == ["exec", "simdist", "run"], "Slurm's early signal goes only to the script's own process"

@@ -6,9 +6,9 @@ import pytest
 
 from analysis.findings.demo.tuning import tune_demo
 from scenarios import bandwidth_vs_convergence as demo
-from simdist.runs.sweep.runner import expand_sweep
-from simdist.scenario.loading import extend_sweep
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.loading import extend_sweep
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.sweep.runner import expand_sweep
 
 
 @pytest.mark.sample(1)

@@ -10,7 +10,7 @@ from analysis.findings.encodings.__main__ import TRIALS, measure_loss
 from analysis.findings.encodings.design import Trial
 from analysis.findings.encodings.muloco.tuning import tune_muloco
 from scenarios import encoded_optimizers
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 from tests.pages.test_measured_settings import read_table
 
 

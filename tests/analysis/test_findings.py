@@ -14,12 +14,12 @@ import pytest
 import simdist
 from analysis.findings import collect, figures, recompute, retime, studies
 from analysis.findings.step_times import measure_methods
-from simdist.reports.compare.best_method import build_target_map
-from simdist.reports.compare.comparison import compare_runs
-from simdist.scenario.overrides import override
-from simdist.scenario.validation_errors import validate_settings
-from simdist.studies.loading import apply_quick_overrides
-from simdist.studies.validation import check_study
+from simdist._src.extras.studies.loading import apply_quick_overrides
+from simdist._src.extras.studies.validation import check_study
+from simdist._src.reports.compare.best_method import build_target_map
+from simdist._src.reports.compare.comparison import compare_runs
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.scenario.validation_errors import validate_settings
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")

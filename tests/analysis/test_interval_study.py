@@ -7,7 +7,7 @@ import simdist
 from analysis.findings.intervals import design, outcomes
 from analysis.findings.intervals.__main__ import HERE
 from analysis.findings.step_times import add_times, list_rates, measure_methods
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 from tests.runs.test_wire_schedule import make_scenario
 
 

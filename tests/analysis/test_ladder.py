@@ -8,12 +8,12 @@ import pytest
 import simdist
 from analysis.findings.ladder import design, figures, outcomes, train
 from simdist import Scenario, StudySettings, TuningSettings
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.multiplier import TokenMultiplier
-from simdist.reports.compare.real_size import RealSizeComparison
-from simdist.reports.compare.token_multipliers import measure_token_multipliers
-from simdist.scenario.overrides import override
-from simdist.storage.tuning_file import read_tunings
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.multiplier import TokenMultiplier
+from simdist._src.reports.compare.real_size import RealSizeComparison
+from simdist._src.reports.compare.token_multipliers import measure_token_multipliers
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.tuning_file import read_tunings
 
 
 def test_training_in_parts_gives_the_trials_and_losses_of_the_whole_study(tmp_path, monkeypatch):

@@ -10,9 +10,9 @@ import torch
 
 from analysis.fidelity.measure_codecs import main as measure_codecs
 from analysis.fidelity.published.__main__ import BY_ROLE, TABLES, format_table, published
-from simdist.aggregation import compressions
-from simdist.codecs import codec_named, codecs
-from simdist.timing.compute.codec_profiles import load_codec_times
+from simdist._src.clock.timing.compute.codec_profiles import load_codec_times
+from simdist._src.training.aggregation import compressions
+from simdist._src.worker.codecs import codec_named, codecs
 
 PAGE = Path(__file__).parents[2] / "analysis/fidelity/published/README.md"
 

@@ -18,9 +18,9 @@ from analysis.fidelity.published_runs.ranges import (
     tabulate_coverage,
 )
 from analysis.fidelity.published_runs.rows import HERE, Table, table_of, tables
-from simdist.planner.core import plan
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.step_range import HIGH, LOW
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.extras.planner.step_range import HIGH, LOW
 
 TABLES = list(tables())
 

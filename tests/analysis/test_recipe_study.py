@@ -9,10 +9,10 @@ import pytest
 from analysis.findings.recipes import design, outcomes
 from analysis.findings.recipes.__main__ import HERE
 from analysis.findings.recipes.figure import draw_figure
-from simdist.planner.core import SimulatorCache
-from simdist.planner.families import ORTH_DION, Knobs, ModelShape, Setting
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.scenario.overrides import override
+from simdist._src.extras.planner.core import SimulatorCache
+from simdist._src.extras.planner.families import ORTH_DION, Knobs, ModelShape, Setting
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.runs.scenario.overrides import override
 
 
 def test_arms_are_distinct_and_follow_their_parents():

@@ -3,7 +3,7 @@
 from analysis.fidelity.sharded_jobs.__main__ import HERE, MARKER, PAGE
 from analysis.fidelity.sharded_jobs.cases import CASES
 from analysis.fidelity.sharded_jobs.compare import read_steps, render_results
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.yaml_io import dump_yaml
 
 
 def test_the_page_shows_the_committed_results():

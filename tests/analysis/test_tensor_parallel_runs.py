@@ -5,8 +5,8 @@ import pytest
 
 from analysis.fidelity.tensor_parallel.__main__ import ERRORS, tabulate
 from analysis.fidelity.tensor_parallel.prediction import HERE, convert_to_seconds, plan_step, read_tables
-from simdist.planner.core import plan
-from simdist.scenario.loading import override
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario.loading import override
 
 
 @pytest.mark.external

@@ -7,9 +7,9 @@ import csv
 import pytest
 
 from analysis.fidelity.throughputs.__main__ import HERE, judged
-from simdist.files.yaml_io import parse_yaml
-from simdist.planner.core import plan
-from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
 
 SMALL = {"workload.width": 256, "workload.depth": 2, "workload.heads": 4, "workload.hidden": 1024, "workload.batch": 64}
 

@@ -7,11 +7,11 @@ import pytest
 
 from analysis.findings.token_budgets import arms
 from scenarios import token_budget_study
-from simdist.runs.builders import build_task
-from simdist.runs.sweep.runner import expand_sweep, read_summary
-from simdist.scenario.loading import override
-from simdist.studies.budgets import list_budget_notes
-from tests.studies.test_budgets import make_study
+from simdist._src.extras.studies.budgets import list_budget_notes
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario.loading import override
+from simdist._src.runs.sweep.runner import expand_sweep, read_summary
+from tests.extras.studies.test_budgets import make_study
 
 
 def test_study_has_20_tokens_per_parameter_and_branches_every_arm():

@@ -12,10 +12,10 @@ from analysis.search.grid import describe_base
 from analysis.toy import fit, tune
 from analysis.toy.measure import list_studies
 from analysis.toy.published import list_published
-from simdist.planner.contenders import TOY_SETTINGS
-from simdist.reports.compare.extrapolation import FITTED, QUANTILE
-from simdist.reports.compare.multiplier import MethodKind
-from simdist.scenario.overrides import override
+from simdist._src.extras.planner.contenders import TOY_SETTINGS
+from simdist._src.reports.compare.extrapolation import FITTED, QUANTILE
+from simdist._src.reports.compare.multiplier import MethodKind
+from simdist._src.runs.scenario.overrides import override
 
 
 @pytest.mark.slow

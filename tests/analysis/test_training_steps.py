@@ -13,7 +13,7 @@ from analysis.fidelity.training.judging import HEADINGS, cells, judge, order_kep
 from analysis.fidelity.training.launched import predict_launched
 from analysis.fidelity.training.measure import AGREE, LAUNCHES, STEPS, Launch, Measured, profile_file, read_cases
 from analysis.fidelity.training.predict import Prediction
-from simdist.timing.compute.profiles import read_profile
+from simdist._src.clock.timing.compute.profiles import read_profile
 
 
 def launch(seconds: float, **changes: object) -> Launch:

@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from analysis.verdicts import usual_differences
-from simdist.reports.compare.uncertainty import MID_SCHEDULE_ERROR, USUAL_LOSS_DIFFERENCE, USUAL_STEP_DIFFERENCE
+from simdist._src.reports.compare.uncertainty import MID_SCHEDULE_ERROR, USUAL_LOSS_DIFFERENCE, USUAL_STEP_DIFFERENCE
 
 
 def test_the_error_of_a_reading_is_the_measured_one():

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from simdist.timing.compute.device_specs import devices
-from simdist.timing.compute.eager_costs import EagerCosts
+from simdist._src.clock.timing.compute.device_specs import devices
+from simdist._src.clock.timing.compute.eager_costs import EagerCosts
 from tests.compat.archives import UNPACKED
 
 

@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
+MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "extras" / "calibration" / "data"
 RELEASES = (
     "b096ffa",
     "2592e72",
@@ -232,7 +232,7 @@ def anonymize_machine(machine):
 
 
 def anonymize_measurement(file):
-    from simdist.measurement.result_file import edit_result
+    from simdist._src.extras.measurement.result_file import edit_result
 
     with edit_result(file) as result:
         anonymize_machine(result["machine"])
@@ -242,7 +242,7 @@ def anonymize(file, scratch):
     environment = json.loads(file.read_text())
     scenario = file.with_name("scenario.yaml")
     if scratch in (text := scenario.read_text()):  # a launch stores its working directory
-        from simdist.storage.schemas import hash_scenario, read_unmigrated_yaml
+        from simdist._src.runs.storage.schemas import hash_scenario, read_unmigrated_yaml
 
         scenario.write_text(text.replace(scratch, "."))
         environment["scenario_sha256"] = hash_scenario(read_unmigrated_yaml(scenario))
@@ -254,7 +254,7 @@ def anonymize(file, scratch):
 
 
 def main(fixtures):
-    from simdist.commands import cli
+    from simdist._src.frontend.commands import cli
 
     target = fixtures / "folders"
     with tempfile.TemporaryDirectory() as scratch:

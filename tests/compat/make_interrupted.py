@@ -19,9 +19,9 @@ from unittest.mock import patch
 import pandas as pd
 
 import simdist
+from simdist._src.runs.runner import run
+from simdist._src.runs.storage.recorder import Recorder
 from simdist.errors import InputError
-from simdist.runs.runner import run
-from simdist.storage.recorder import Recorder
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_corpora import CORPORA, VOCABULARY
 from tests.compat.make_folders import BUCKETS, LARGE, SCHEDULE_RUNS, anonymize

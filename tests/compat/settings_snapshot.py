@@ -16,8 +16,8 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 import simdist
-from simdist.settings import Settings
-from simdist.settings.registry import Registry
+from simdist._src.base.settings import Settings
+from simdist._src.base.settings.registry import Registry
 
 REQUIRED = "<required>"
 

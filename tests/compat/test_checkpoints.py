@@ -9,12 +9,12 @@ import pytest
 
 import simdist
 from simdist import Scenario
-from simdist.engines.checkpoint_state import SavedBlock
+from simdist._src.clock.timing.lockstep_clock import LockstepClock
+from simdist._src.engines.checkpoint_state import SavedBlock
+from simdist._src.runs.resume import resume, start_or_resume
+from simdist._src.runs.storage.checkpoints import PADDED_FORMAT
+from simdist._src.runs.storage.run_reader import read_run
 from simdist.errors import InputError
-from simdist.runs.resume import resume, start_or_resume
-from simdist.storage.checkpoints import PADDED_FORMAT
-from simdist.storage.run_reader import read_run
-from simdist.timing.lockstep_clock import LockstepClock
 from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, LAYOUT_RUNS, NEW_STATE_RUNS

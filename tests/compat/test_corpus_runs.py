@@ -12,7 +12,7 @@ from tests.compat.make_interrupted import CORPUS_RUNS
 from tests.compat.test_checkpoints import copy_run, read_json
 
 RELEASE = "13781ea2"
-pytestmark = pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 
 
 @pytest.fixture

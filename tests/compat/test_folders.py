@@ -10,14 +10,14 @@ import pandas
 import pytest
 
 import simdist
-from simdist.files.folder_format import FORMAT_VERSION
-from simdist.files.yaml_io import parse_yaml
-from simdist.reports.compare.comparison import compare
-from simdist.reports.page.headline import state_conclusion
-from simdist.scenario.overrides import override
-from simdist.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
+from simdist._src.base.files.folder_format import FORMAT_VERSION
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.models.data.corpus_loading import load_corpus
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.page.headline import state_conclusion
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.numerics import FORMER_TIMES_NOTE, NUMERICS_REVISION, NumericsWarning
 from simdist.timing.overlap import Dataflow
-from simdist.workloads.data.corpus_loading import load_corpus
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     BUCKET_RETIMINGS,
@@ -221,7 +221,7 @@ def test_retiming_repeats_the_stored_times_of_eight_buckets_on_cpu_cores(cli, re
 
 @pytest.mark.slow
 @since_ninth_release
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
     # These runs read the standard library of Python 3.11, which need not be installed. Their times do not depend on it.
     for file in Path("buckets").glob("rank=*/environment.json"):
@@ -238,7 +238,7 @@ def test_sweep_of_eight_buckets_is_repeated_with_its_stored_times(cli):
 
 @pytest.mark.slow
 @since_ninth_release
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_extended_sweep_keeps_its_global_batch(cli):
     before = snapshot("scaling", "replicas=*/*")
     cli("sweep scaling --quiet --over=mesh.replicas=1,2,4 --out=scaling")
@@ -248,7 +248,7 @@ def test_extended_sweep_keeps_its_global_batch(cli):
 
 @pytest.mark.slow
 @since_ninth_release
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
     stored = locate_fixtures(release) / "folders"
     before = snapshot("ranks", "rank=*/**/*")
@@ -362,7 +362,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
 
 
 @pytest.mark.parametrize("release", ["9063c07c"])
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_a_repeated_sweep_gives_new_runs_the_stored_defaults_unless_they_are_given(cli, call):
     command = ["sweep", "tiny.yaml", "--out=sweep", "--over=seed=0,1,2"]
     for _ in range(2):  # the second time, the folder also has a run of this release
@@ -399,7 +399,7 @@ def test_rerun_repeats_the_stored_results(cli, release, kind):
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.slow
 @since_sixth_release
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors
@@ -413,7 +413,7 @@ def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", ["13781ea2"])
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_asks_for_its_masked_argument_and_is_the_same_method(cli, call):
     status, _, errors = call("run", "masked_launch", "--out=new")
     assert (status, errors.count("--set"), "launch.args.1=" in errors) == (2, 1, True)
@@ -425,7 +425,7 @@ def test_rerun_of_a_launch_asks_for_its_masked_argument_and_is_the_same_method(c
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", RELEASES[2:5])
 @pytest.mark.limit(1)
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors
@@ -504,7 +504,7 @@ def rename_methods():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 @pytest.mark.parametrize(
     ("source", "release"), [*product(["study"], RELEASES[1:]), *product(["tiny_study.yaml", "renamed"], RELEASES[-1:])]
 )
@@ -523,7 +523,7 @@ def test_repeat_and_extend_study(cli, source):
 
 
 @pytest.mark.parametrize("release", RELEASES[-1:])
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_renamed_method_with_outdated_tuned_values_is_rejected(cli, call):
     rename_methods()
     status, _, errors = call(*COMMANDS["study"].split(), "--set=tuning.trials=3")

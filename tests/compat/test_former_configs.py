@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from simdist.storage.migration import transformers_configs
+from simdist._src.runs.storage.migration import transformers_configs
 from simdist.workloads import Transformers
 
 

@@ -3,9 +3,9 @@
 import pytest
 
 from simdist import Scenario
-from simdist.storage.config_diff import flatten_config
-from simdist.storage.migration.changed_defaults import find_former_defaults
-from simdist.storage.migration.steps import upgrade_settings
+from simdist._src.runs.storage.config_diff import flatten_config
+from simdist._src.runs.storage.migration.changed_defaults import find_former_defaults
+from simdist._src.runs.storage.migration.steps import upgrade_settings
 
 ADDED = ("sampling", "validation", "families", "holdout", "separate_documents")
 ORDER = {"sampling": "replacement"}

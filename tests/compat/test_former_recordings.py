@@ -2,8 +2,8 @@
 
 import pytest
 
-from simdist.communication.descriptors import ComputeOp
-from simdist.storage.migration.recordings import (
+from simdist._src.clock.communication.descriptors import ComputeOp
+from simdist._src.runs.storage.migration.recordings import (
     has_custom_schedule,
     keeps_replicas_apart,
     lacks_costs,

@@ -46,7 +46,7 @@ def test_ladder_loads_with_the_runs_of_every_rung():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_repeat_and_extend_ladder(cli):
     before = snapshot("ladder", "summary.json")
     cli(COMMANDS["ladder"])

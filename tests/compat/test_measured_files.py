@@ -7,7 +7,7 @@ from pathlib import Path
 import pandas
 import pytest
 
-from simdist.files.yaml_io import parse_yaml
+from simdist._src.base.files.yaml_io import parse_yaml
 from tests.compat import test_folders
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import COMMANDS, JOBS, ON_CPU
@@ -34,7 +34,7 @@ def test_retiming_with_the_file_repeats_the_stored_times(cli, release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", JOBS["methods"])
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 @pytest.mark.usefixtures("released_cpu_core")
 def test_retiming_gives_the_step_that_the_file_predicts(cli, method):
     entry = parse_yaml(Path("measured.yaml").read_text(), "measured.yaml")["methods"][method]

@@ -8,21 +8,21 @@ import pytest
 
 import simdist
 from simdist import Scenario, Sweep
+from simdist._src.base.files.folder_format import FORMAT_VERSION, dump_settings
+from simdist._src.base.files.yaml_io import dump_yaml, parse_yaml
+from simdist._src.runs.scenario.launch_settings import LaunchSettings
+from simdist._src.runs.scenario.loading import load, read_data
+from simdist._src.runs.scenario.validation_errors import validate_settings
+from simdist._src.runs.storage.config_diff import flatten_config
+from simdist._src.runs.storage.migration.added_keys import add_missing_keys, adopt_added_keys
+from simdist._src.runs.storage.migration.changed_defaults import find_former_defaults
+from simdist._src.runs.storage.migration.records import infer_timing_revision
+from simdist._src.runs.storage.migration.settings import infer_settings_format
+from simdist._src.runs.storage.migration.steps import upgrade_environment, upgrade_settings
+from simdist._src.runs.storage.run_reader import find_runs
+from simdist._src.runs.storage.schemas import read_unmigrated_yaml, read_yaml
 from simdist.errors import InputError
-from simdist.files.folder_format import FORMAT_VERSION, dump_settings
-from simdist.files.yaml_io import dump_yaml, parse_yaml
 from simdist.optimizers import SAM, OrthDion
-from simdist.scenario.launch_settings import LaunchSettings
-from simdist.scenario.loading import load, read_data
-from simdist.scenario.validation_errors import validate_settings
-from simdist.storage.config_diff import flatten_config
-from simdist.storage.migration.added_keys import add_missing_keys, adopt_added_keys
-from simdist.storage.migration.changed_defaults import find_former_defaults
-from simdist.storage.migration.records import infer_timing_revision
-from simdist.storage.migration.settings import infer_settings_format
-from simdist.storage.migration.steps import upgrade_environment, upgrade_settings
-from simdist.storage.run_reader import find_runs
-from simdist.storage.schemas import read_unmigrated_yaml, read_yaml
 from tests.compat.archives import list_releases, locate_fixtures
 from tests.compat.make_folders import RELEASES, SCENARIO
 from tests.compat.test_released_settings import RELEASED
@@ -251,7 +251,7 @@ def test_sweep_of_a_users_subclass_is_extended_although_it_has_inherited_keys(tm
         simdist.sweep(Sweep(base=changed, over={"seed": [0]}), out=tmp_path, progress=False)
 
 
-@pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")
+@pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_sweep_finds_its_runs_under_other_folder_names(tmp_path):
     folder = shutil.copytree(locate_fixtures(RELEASES[-1]) / "folders/sweep", tmp_path / "sweep")
     (folder / "seed=1").rename(folder / "seed=1-0a1b2c")

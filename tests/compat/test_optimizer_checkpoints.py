@@ -7,10 +7,10 @@ import shutil
 import pytest
 import torch
 
-from simdist.settings.registry import load_file
+from simdist._src.base.settings.registry import load_file
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_pickles import CASES, train
-from tests.optim.torchrun import run_torchrun
+from tests.extras.real_jobs.torchrun import run_torchrun
 
 RELEASES = ["f1ff3b83", "916efbae", "d2bd25c4", "11979342", "a037bfff", "9063c07c", "13781ea2"]
 #: Runs a fixture's script. torch 2.16 cannot compute with the device meshes that torch 2.13 pickled, so the model's

@@ -3,8 +3,8 @@
 import pytest
 
 import simdist
+from simdist._src.models.data import corpus_loading
 from simdist.errors import InputError
-from simdist.workloads.data import corpus_loading
 
 SCENARIO = {
     "steps": 4,

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 import simdist
-from simdist.files.yaml_io import parse_yaml
+from simdist._src.base.files.yaml_io import parse_yaml
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_interrupted import BASE, PADDED_RUNS, UNPADDED_RUNS, UNSENT_PADDING_RUNS
 from tests.compat.test_checkpoints import copy_run, read_files, read_json

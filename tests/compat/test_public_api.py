@@ -49,7 +49,7 @@ def test_documented_api_of_the_latest_release_remains():
 def test_examples_import_documented_names():
     pages = [ROOT / "docs" / f"{name}.md" for name in ("models", "studies", "write_a_method", "extension_reference")]
     examples = ROOT.glob("scenarios/*.py")
-    for file in [*pages, *ROOT.glob("simdist/commands/method_templates/*.txt"), *examples]:
+    for file in [*pages, *ROOT.glob("simdist/_src/frontend/commands/method_templates/*.txt"), *examples]:
         assert not find_imports(file.read_text("utf-8")) - DOCUMENTED, file.name
 
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from simdist.storage.migration.data_hashes import explain_old_hash
-from tests.workloads.test_records import PAIR, TEMPLATE, TURNS, read, write
+from simdist._src.runs.storage.migration.data_hashes import explain_old_hash
+from tests.models.test_records import PAIR, TEMPLATE, TURNS, read, write
 
 pytestmark = pytest.mark.slow
 

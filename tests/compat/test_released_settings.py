@@ -5,14 +5,14 @@ import json
 import pytest
 
 from simdist import Scenario
-from simdist.communication.descriptors import ComputeOp
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.clock.communication.descriptors import ComputeOp
+from simdist._src.clock.timing.compute.profiles import read_profile
+from simdist._src.clock.timing.compute.roofline import ComputeModel
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario.loading import load_sweep, override
+from simdist._src.runs.sweep.runner import expand_sweep
 from simdist.network import RailOptimised
-from simdist.planner.core import plan
-from simdist.runs.sweep.runner import expand_sweep
-from simdist.scenario.loading import load_sweep, override
-from simdist.timing.compute.profiles import read_profile
-from simdist.timing.compute.roofline import ComputeModel
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import RELEASES
 from tests.compat.settings_snapshot import REQUIRED, take_snapshot

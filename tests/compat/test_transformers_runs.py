@@ -10,16 +10,19 @@ import pytest
 import torch
 
 import simdist
+from simdist._src.runs.input_consistency import DriverInputs
+from simdist._src.runs.resume import resume
+from simdist._src.runs.scenario.loading import load_scenario
 from simdist.errors import InputError
-from simdist.runs.input_consistency import DriverInputs
-from simdist.runs.resume import resume
-from simdist.scenario.loading import load_scenario
 from tests.compat import test_checkpoints
 from tests.compat.archives import FIXTURES
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, MODELS, RESOLVED_DIFFERENTLY
 from tests.compat.test_checkpoints import assert_original_losses, read_json
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.storage.numerics.NumericsWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning"),
+]
 
 FOLDER_RUNS = [
     *(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY),
@@ -135,7 +138,7 @@ class TestStoredConfiguration:
             assert run.parameters["model.layers.1.input_layernorm.weight"].shape == (8,)
 
     def test_ray_actors_receive_it(self, stopped, tmp_path, monkeypatch):
-        monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)  # asks the actor's Ray
+        monkeypatch.setattr("simdist._src.engines.ray.runtime_env._was_uploaded", lambda: False)  # asks the actor's Ray
         self.edit_model(tmp_path, hidden_act="relu")
         inputs = pickle.loads(pickle.dumps(DriverInputs.from_scenario(stopped.scenario, None)))
         assert inputs.load_scenario().workload.load_config().hidden_act == "silu"

@@ -7,12 +7,12 @@ from operator import getitem
 from types import UnionType
 from typing import Literal, Union, get_args, get_origin
 
-from simdist.aggregation.aggregation import compressions
-from simdist.aggregation.attacks import attacks
-from simdist.codecs.codec import codecs
-from simdist.optimizers.base import optimizers
-from simdist.schedules import schedules
-from tests.schedules.federated.lora import LORA_WORKLOAD
+from simdist._src.extras.catalog.aggregation.attacks import attacks
+from simdist._src.training.aggregation.aggregation import compressions
+from simdist._src.training.optimizers.base import optimizers
+from simdist._src.training.schedules import schedules
+from simdist._src.worker.codecs.codec import codecs
+from tests.extras.catalog.schedules.federated.lora import LORA_WORKLOAD
 
 #: Runs are resumed from the checkpoint of this step, by which every method has state.
 SAVED_STEP = 2
@@ -74,7 +74,7 @@ def _schedule_case(name):
     periodic = "every" in schedules.get(name).model_fields
     case = {"schedule": _configure(name, **({"every": 1} if periodic else {}))}
     case |= _SCHEDULE_NEEDS.get(name, {})
-    if schedules.get(name).__module__.startswith("simdist.schedules.pipeline."):
+    if schedules.get(name).__module__.startswith("simdist._src.training.schedules.pipeline."):
         return {**case, **STAGES, "steps": 8}
     if schedules.get(name).uniform:
         return case

@@ -9,7 +9,7 @@ import torch
 
 from simdist.ray.cluster import keep_connected
 from tests.device import stand_in
-from tests.ray.shared import reuse_actors, stop_actors
+from tests.engines.ray.shared import reuse_actors, stop_actors
 
 _connection = ExitStack()
 

@@ -89,7 +89,7 @@ _OVERRIDES = torch.library.Library("aten", "IMPL")
 
 def install():
     """Register the device with torch, and make ``engine.device: cuda`` select it in this process."""
-    from simdist.runs import builders
+    from simdist._src.runs import builders
 
     torch.utils.rename_privateuse1_backend(NAME)
     torch._register_device_module(NAME, _make_device_module())

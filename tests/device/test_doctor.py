@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from simdist.testing import gpu_checks
+from simdist._src.frontend.checks import gpu_checks
 from tests.device.driver import start_ray, stop_ray
 from tests.device.process import start_process
 

@@ -4,7 +4,7 @@ from functools import cache
 
 import pytest
 
-from simdist.commands.init_command import render_method
+from simdist._src.frontend.commands.init_command import render_method
 from simdist.errors import InputError
 from tests.device.cases import CHOICES, METHODS, SCHEDULES, TORCH_OPTIMIZERS, is_uniform
 from tests.device.training import resume, train

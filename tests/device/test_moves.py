@@ -3,7 +3,7 @@
 import pytest
 
 from tests.device import stand_in
-from tests.launcher import move_table
+from tests.extras.launcher import move_table
 
 pytestmark = pytest.mark.slow
 

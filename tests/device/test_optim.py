@@ -14,7 +14,7 @@ from tests.device import stand_in
 pytestmark = pytest.mark.slow
 
 
-@patch("simdist.optim.step_checks.is_check_due", lambda step: False)
+@patch("simdist._src.extras.real_jobs.step_checks.is_check_due", lambda step: False)
 def count_waits(replicas, buckets):
     """Return the reads of the third step, without the rare checks of the replicas, for three shapes of matrix."""
     torch.manual_seed(0)

@@ -6,16 +6,16 @@ from functools import partial
 import pytest
 import torch
 
-from simdist.engines.ipc.shared_gpu_transport import SharedGpu
-from simdist.ray.tasks import FolderJob, run_folder_jobs
+from simdist._src.engines.ipc.shared_gpu_transport import SharedGpu
+from simdist._src.engines.ray.tasks import FolderJob, run_folder_jobs
 from tests.device import user_code
 from tests.device.cases import METHODS, RAY_METHODS, is_uniform
 from tests.device.driver import start_ray, stop_ray
 from tests.device.process import start_process
 from tests.device.test_workloads import TEXT
 from tests.device.training import resume, train
-from tests.parallelism.test_streaming import describe_module
-from tests.ray.shared import stop_actors
+from tests.engines.ray.shared import stop_actors
+from tests.training.parallelism.test_streaming import describe_module
 
 pytestmark = pytest.mark.slow
 
@@ -54,8 +54,9 @@ def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_p
     assert on_driver(resume, tmp_path / "run") == whole
 
 
-# One case for each kind of actor and state: test_methods.py has every method on the device, and tests/schedules every
-# schedule on Ray. Cases with the same kind of actor are adjacent, so that they share processes.
+# One case for each kind of actor and state: test_methods.py has every method on the device, and
+# tests/training/schedules every schedule on Ray. Cases with the same kind of actor are adjacent, so that they share
+# processes.
 @pytest.mark.limit(3)
 @pytest.mark.exhaustive(
     keep=["inspected", "optimizer (orth_dion|muon),", "schedule (streaming_diloco|scaffold|pipeline)$"]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from simdist.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.builders import build_engine, build_job, build_task
 from tests.device import stand_in
 from tests.device.training import make_scenario
 

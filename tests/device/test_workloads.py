@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 import torch
 
-from simdist.engines.checkpoint_state import load_plain_data
-from simdist.engines.cohort.chunked_collective_inputs import scale_budget
-from simdist.engines.event.checkpoint_state import SavedEventBlock, SavedWorker
+from simdist._src.engines.checkpoint_state import load_plain_data
+from simdist._src.engines.cohort.chunked_collective_inputs import scale_budget
+from simdist._src.engines.event.checkpoint_state import SavedEventBlock, SavedWorker
+from simdist._src.runs.builders import build_task
 from simdist.errors import InputError
-from simdist.runs.builders import build_task
 from tests.device import stand_in, user_code
 from tests.device.training import get_device, make_scenario, resume, train
 

@@ -11,8 +11,8 @@ import pytest
 
 import simdist
 from simdist import Scenario
-from simdist.program.random import UniformStream
-from simdist.runs import builders
+from simdist._src.runs import builders
+from simdist._src.worker.program.random import UniformStream
 from tests.device.cases import BASE, SAVED_STEP
 
 #: Relative difference that rounding may cause. Training BASE moves the weights by a few percent.

@@ -7,9 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.codec_selection import WireCodecs
+from simdist._src.engines.codec_selection import WireCodecs
+from simdist._src.worker.program.program import Program
 from simdist.program import Worker
-from simdist.program.program import Program
 
 
 def wired(codec: str, seed: int = 0) -> WireCodecs:

@@ -7,13 +7,13 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.communication.descriptors import WaveOps
-from simdist.communication.event_log import EventLog, StepMetrics
-from simdist.engines.event.loop import EventLoop
-from simdist.runs.builders import build_event_engine, build_job, build_task
-from simdist.runs.timing_builders import build_timeline
-from simdist.scenario import Scenario
-from simdist.timing.event.types import Event
+from simdist._src.clock.communication.descriptors import WaveOps
+from simdist._src.clock.communication.event_log import EventLog, StepMetrics
+from simdist._src.clock.timing.event.types import Event
+from simdist._src.engines.event.loop import EventLoop
+from simdist._src.runs.builders import build_event_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.timing_builders import build_timeline
 
 
 @dataclass

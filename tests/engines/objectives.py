@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.program.objective import MicroBatch, Objective, Params, RngKey
+from simdist._src.worker.program.objective import MicroBatch, Objective, Params, RngKey
 
 
 def objective(

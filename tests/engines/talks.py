@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from simdist._src.worker.program.program import Program, Report
 from simdist.program import Worker, together
-from simdist.program.program import Program, Report
 from simdist.program.random import normal
 from simdist.schedules import Job, Schedule
 

@@ -14,16 +14,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from simdist.codecs import codec_named
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
-from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import Exchange, SingleBlockExchange
-from simdist.engines.lockstep import BlockResolver, LockstepBlock
-from simdist.errors import ProgramError
-from simdist.program import Label, MeshShape, Worker, together
-from tests.codecs.catalogue import FIXED_LENGTH_NAMES
+from simdist._src.base.errors import ProgramError
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.ipc.base import Exchange, SingleBlockExchange
+from simdist._src.engines.lockstep import BlockResolver, LockstepBlock
+from simdist._src.worker.codecs import codec_named
+from simdist._src.worker.program import Label, MeshShape, Worker, together
 from tests.engines.asked import Asked, wired
 from tests.engines.threads import SECONDS, Threads
+from tests.worker.codecs.catalogue import FIXED_LENGTH_NAMES
 
 MESHES = [MeshShape(1, 4), MeshShape(4, 1), MeshShape(2, 4), MeshShape(3, 2), MeshShape(2, 3), MeshShape(4, 3)]
 AXES = ("replicas", "shards", "workers")
@@ -201,7 +201,7 @@ def expected_of(name: str, mesh: MeshShape, axis: str, worker: int, codec: str) 
 def test_every_member_receives_what_it_should(name: str, axis: str, mesh: MeshShape) -> None:
     size = mesh.size(axis)
     if size == 1:
-        return  # tests/program/test_mesh.py: nothing is asked
+        return  # tests/worker/program/test_mesh.py: nothing is asked
     for codec, width in (("fp32", 4), ("bf16", 2)):
         got, ops = run_alone(one_op(name, axis), mesh, codec)
         scale = max(own(worker, *SHAPE).abs().max().item() for worker in range(mesh.workers))

@@ -7,14 +7,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simdist.engines.block_memory import RunningSum
-from simdist.engines.collective_ops import covering_subtrees, pairwise_sum
-from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import SingleBlockExchange
-from simdist.engines.lockstep import BlockResolver, LockstepBlock
+from simdist._src.engines.block_memory import RunningSum
+from simdist._src.engines.collective_ops import covering_subtrees, pairwise_sum
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.ipc.base import SingleBlockExchange
+from simdist._src.engines.lockstep import BlockResolver, LockstepBlock
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
 from simdist.program import MeshShape
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
 from tests.engines.asked import Asked, wired
 
 
@@ -58,7 +58,7 @@ def test_started_reduction_equals_the_ordinary_one(codec, scatter):
 
 @pytest.mark.parametrize("mesh", [{"shards": 4}, {"replicas": 4, "shards": 1}])
 def test_workers_hold_one_gradient_and_one_gathered_model_at_a_time(mesh, monkeypatch):
-    from simdist.engines import inline
+    from simdist._src.engines import inline
 
     workload = {"name": "byte_gpt", "width": 16, "depth": 1, "heads": 2, "context": 8, "batch": 1}
     scenario = Scenario.from_dict({"workload": workload, "optimizer": {"name": "adamw", "lr": 1e-3}, "mesh": mesh})
@@ -80,8 +80,8 @@ def test_workers_hold_one_gradient_and_one_gathered_model_at_a_time(mesh, monkey
 
 
 def test_the_shards_of_a_replica_factorize_each_gram_matrix_once(monkeypatch):
-    from simdist.engines.inline import InlineOps
-    from simdist.optimizers.low_rank import sharded_qr
+    from simdist._src.engines.inline import InlineOps
+    from simdist._src.training.optimizers.low_rank import sharded_qr
 
     workload = {"name": "teacher", "rows": 9, "columns": 8, "matrices": 3}
     optimizer = {"name": "orth_dion", "lr": 0.02, "rank": 2}

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from simdist.engines import block_sum
-from simdist.engines.worker_partition import split_into_blocks
+from simdist._src.engines import block_sum
+from simdist._src.engines.worker_partition import split_into_blocks
 from simdist.program import MeshShape, together
 from tests.engines.test_block_collectives import own, run_alone, run_blocks
 from tests.engines.threads import Threads

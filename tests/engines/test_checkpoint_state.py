@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.codecs import codec_named, codecs
-from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
-from simdist.engines.engine import Engine
-from simdist.engines.lockstep import StepOutcome
+from simdist._src.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
+from simdist._src.engines.engine import Engine
+from simdist._src.engines.lockstep import StepOutcome
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.worker.codecs import codec_named, codecs
 from simdist.errors import InputError
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.workloads.workload import Task
-from tests.aggregation.catalogue import CATALOGUE as COMPRESSIONS
-from tests.optimizers.catalogue import CASES, Case
+from tests.training.aggregation.catalogue import CATALOGUE as COMPRESSIONS
+from tests.training.optimizers.catalogue import CASES, Case
 
 STEPS, BREAK = 4, 2
 

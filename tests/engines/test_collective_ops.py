@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from simdist.engines.collective_ops import (
+from simdist._src.base.errors import ProgramError
+from simdist._src.engines.collective_ops import (
     TreeSum,
     combine_subtree_sums,
     covering_subtrees,
@@ -23,7 +24,6 @@ from simdist.engines.collective_ops import (
     stacked_gather,
     stacked_sum,
 )
-from simdist.errors import ProgramError
 
 MEMBERS = st.integers(1, 40)
 SIZES = st.integers(1, 5)

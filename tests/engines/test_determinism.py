@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from simdist.engines.determinism import require_determinism
+from simdist._src.engines.determinism import require_determinism
 
 
 @pytest.mark.parametrize("precision", ["none", "ieee", "tf32"])

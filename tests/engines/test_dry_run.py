@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.communication.descriptors import StepOps
-from simdist.engines.dry_run import META, make_meta_engine, make_meta_worker, meta_random_mode
-from simdist.engines.engine import LocalEngine
+from simdist._src.clock.communication.descriptors import StepOps
+from simdist._src.engines.dry_run import META, make_meta_engine, make_meta_worker, meta_random_mode
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.runs.builders import build_job, build_wiring
+from simdist._src.runs.scenario import CompressionSettings, MeshSettings, Scenario, WireSettings
+from simdist._src.worker.program.state_serialization import iter_tensors
 from simdist.optimizers import SGD, AdaDionV2, AdaOrthDion, MuonBP, OrthDion, Rule
 from simdist.program.random import normal, stream
-from simdist.program.state_serialization import iter_tensors
-from simdist.runs.builders import build_job, build_wiring
-from simdist.scenario import CompressionSettings, MeshSettings, Scenario, WireSettings
 from simdist.workloads import Teacher
-from tests.aggregation.catalogue import CATALOGUE as COMPRESSIONS
-from tests.codecs.catalogue import CATALOGUE as CODECS
-from tests.optimizers.catalogue import CASES
+from tests.training.aggregation.catalogue import CATALOGUE as COMPRESSIONS
+from tests.training.optimizers.catalogue import CASES
+from tests.worker.codecs.catalogue import CATALOGUE as CODECS
 
 MESHES = [(1, 4), (4, 1), (2, 2)]
 CPU = torch.device("cpu")

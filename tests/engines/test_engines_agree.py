@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.ledger import Ledger
-from simdist.engines.lockstep import StepOutcome
-from simdist.optimizers import optimizers
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario import Scenario
-from simdist.storage.recorder import params_sha256
+from simdist._src.clock.communication.descriptors import CollectiveOp
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.engines.lockstep import StepOutcome
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.storage.recorder import params_sha256
+from simdist._src.runs.timing_builders import build_step_simulator
+from simdist._src.training.optimizers import optimizers
 from tests.engines.needs import NEEDS
 
 TOLERANCE = {"float64": 1e-9, "float32": 2e-4}

@@ -8,20 +8,20 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import simdist
-from simdist.engines import block_collectives
-from simdist.errors import RunError
-from simdist.linalg import blockwise
-from simdist.optimizers import adamw_kernel, param_groups
-from simdist.optimizers.adamw import AdamWBase
-from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
-from simdist.parallelism import layout
-from simdist.program import mapped_tensors
-from simdist.program.objective import MicroBatch, RngKey
-from simdist.runs import builders
-from simdist.runs.builders import build_task
-from simdist.schedules.every_step import EveryStep, EveryStepProgram
-from simdist.workloads.module_adapter import module_task, param_swap, tied_embeddings
-from tests.parallelism.test_streaming import describe_module, make_scenario
+from simdist._src.base.errors import RunError
+from simdist._src.engines import block_collectives
+from simdist._src.models.module_adapter import module_task, param_swap, tied_embeddings
+from simdist._src.runs import builders
+from simdist._src.runs.builders import build_task
+from simdist._src.training.optimizers import adamw_kernel, param_groups
+from simdist._src.training.optimizers.adamw import AdamWBase
+from simdist._src.training.optimizers.low_rank.power_iteration import LowRankOptimizer
+from simdist._src.training.parallelism import layout
+from simdist._src.training.schedules.every_step import EveryStep, EveryStepProgram
+from simdist._src.worker.linalg import blockwise
+from simdist._src.worker.program import mapped_tensors
+from simdist._src.worker.program.objective import MicroBatch, RngKey
+from tests.training.parallelism.test_streaming import describe_module, make_scenario
 
 
 def build_model():
@@ -231,6 +231,8 @@ def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, mo
 def test_a_worker_with_one_shard_does_not_load_numba(engine, shards, is_compiled, tmp_path, monkeypatch):
     lower_thresholds(monkeypatch)
     calls = []
-    monkeypatch.setattr("simdist.optimizers.adamw.update_compiled", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(
+        "simdist._src.training.optimizers.adamw.update_compiled", lambda *arguments: calls.append(arguments)
+    )
     train(tmp_path, engine={"name": engine}, mesh={"shards": shards}, optimizer={"name": "adamw", "lr": 0.01})
     assert bool(calls) == is_compiled

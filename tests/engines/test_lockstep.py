@@ -9,20 +9,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.communication.descriptors import StepOps
-from simdist.engines.checkpoint_state import SerializedBlock
-from simdist.engines.cohort.stacked import StackedResolver, make_cohort_worker
-from simdist.engines.engine import Engine, LocalEngine, StepGate
-from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import SingleBlockExchange
-from simdist.engines.lockstep import BlockResolver, LockstepBlock, Resolver
-from simdist.errors import ProgramError
-from simdist.optimizers import optimizers
+from simdist._src.base.errors import ProgramError
+from simdist._src.clock.communication.descriptors import StepOps
+from simdist._src.engines.checkpoint_state import SerializedBlock
+from simdist._src.engines.cohort.stacked import StackedResolver, make_cohort_worker
+from simdist._src.engines.engine import Engine, LocalEngine, StepGate
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.ipc.base import SingleBlockExchange
+from simdist._src.engines.lockstep import BlockResolver, LockstepBlock, Resolver
+from simdist._src.runs.builders import build_job, build_program, build_task, build_wiring
+from simdist._src.runs.scenario import Scenario
+from simdist._src.training.optimizers import optimizers
+from simdist._src.worker.program.program import Program
+from simdist._src.worker.program.requests import Wave
 from simdist.program import MeshShape, Worker
-from simdist.program.program import Program
-from simdist.program.requests import Wave
-from simdist.runs.builders import build_job, build_program, build_task, build_wiring
-from simdist.scenario import Scenario
 from tests.engines.asked import wired
 from tests.engines.needs import NEEDS
 

@@ -10,19 +10,19 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from simdist.codecs import codec_named
+from simdist._src.clock.communication.descriptors import CollectiveOp
+from simdist._src.engines.codec_costs import PayloadSize
+from simdist._src.engines.codec_selection import WireCodecs
+from simdist._src.engines.collective_ops import pairwise_sum
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.payload_encoding import GroupRanks, RequestCodec
+from simdist._src.worker.codecs import codec_named
+from simdist._src.worker.program import Axis, Label, MeshShape, Worker
+from simdist._src.worker.program.program import Program
+from simdist._src.worker.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
 from simdist.communication.algorithms import Ring
-from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.codec_costs import PayloadSize
-from simdist.engines.codec_selection import WireCodecs
-from simdist.engines.collective_ops import pairwise_sum
-from simdist.engines.engine import LocalEngine
-from simdist.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
-from simdist.engines.inline import inline_worker
-from simdist.engines.payload_encoding import GroupRanks, RequestCodec
-from simdist.program import Axis, Label, MeshShape, Worker
-from simdist.program.program import Program
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
 from tests.engines.asked import wired
 
 ENGINES = {"inline": LocalEngine.inline, "stacked": LocalEngine.stacked}

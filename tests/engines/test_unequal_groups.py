@@ -9,18 +9,18 @@ import pytest
 import torch
 
 import simdist
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, join_groups
-from simdist.engines import block_sum
-from simdist.engines.lockstep import StepOutcome
-from simdist.engines.step_reports import StepAssembler, StepReporter
-from simdist.engines.worker_partition import split_into_blocks
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, join_groups
+from simdist._src.engines import block_sum
+from simdist._src.engines.lockstep import StepOutcome
+from simdist._src.engines.step_reports import StepAssembler, StepReporter
+from simdist._src.engines.worker_partition import split_into_blocks
+from simdist._src.runs.storage.operation_log import ProgramFile
+from simdist._src.runs.storage.step_columns import TIME_COLUMNS
 from simdist.errors import InputError
 from simdist.program import MeshShape, together
-from simdist.storage.operation_log import ProgramFile
-from simdist.storage.step_columns import TIME_COLUMNS
 from tests.engines.test_block_collectives import OPS, own, run_alone, run_blocks
 from tests.runs.recipes import make_scenario
-from tests.schedules.test_invariants import assert_same_run
+from tests.training.schedules.test_invariants import assert_same_run
 
 ROWS = {"mesh.shards": 3, "compression.replicas": {"name": "touched_rows", "codec": "int4"}}
 THRESHOLD = {"mesh.shards": 2, "wire.grads": "threshold"}

@@ -6,22 +6,22 @@ import pytest
 import torch
 
 import simdist
-from simdist.codecs import VariableLengthCodec, codec_named
-from simdist.counting.counter import is_counting
-from simdist.engines.codec_selection import WireCodecs
-from simdist.engines.engine import LocalEngine
-from simdist.engines.variable_length import support_variable_length
+from simdist._src.engines.codec_selection import WireCodecs
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.engines.variable_length import support_variable_length
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.launch_settings import configure_launch
+from simdist._src.runs.storage.step_columns import TIME_COLUMNS
+from simdist._src.worker.codecs import VariableLengthCodec, codec_named
+from simdist._src.worker.counting.counter import is_counting
+from simdist._src.worker.program.program import Program
 from simdist.errors import InputError
-from simdist.planner.core import plan
 from simdist.program import MeshShape
-from simdist.program.program import Program
-from simdist.scenario import Scenario
-from simdist.scenario.launch_settings import configure_launch
-from simdist.storage.step_columns import TIME_COLUMNS
-from tests.schedules.test_invariants import DEVICE, assert_same_run
+from tests.training.schedules.test_invariants import DEVICE, assert_same_run
 
 RANKS, STEPS = 3, 3
-DROPOUT = "tests.codecs.test_variable_length:Dropout"
+DROPOUT = "tests.worker.codecs.test_variable_length:Dropout"
 LOSSLESS = "threshold(absolute=0, values=fp64)"
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from simdist.engines.ipc.base import Exchange, TensorSpec
-from simdist.engines.ipc.desync_check import WaveHeader
+from simdist._src.engines.ipc.base import Exchange, TensorSpec
+from simdist._src.engines.ipc.desync_check import WaveHeader
 
 #: a test that waits longer for a message has failed
 SECONDS = 200

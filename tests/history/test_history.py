@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from simdist.machine.numerics_fingerprint import diff_fingerprints, get_fingerprint
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
+from simdist._src.base.machine.numerics_fingerprint import diff_fingerprints, get_fingerprint
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
 
 RECORDS = Path(__file__).parent
 TEXT = "the quick brown fox jumps over the lazy dog, and nobody minds. " * 60

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from simdist.scenario import Scenario
+from simdist._src.runs.scenario import Scenario
 from tests.models import char_lstm, lora, mixture, nano_gpt, resnet, vit
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from simdist._src.models.callables import resolve_callable
+from simdist._src.models.module_adapter.forward_call import LossCaller
+from simdist._src.models.module_adapter.probe import training_modes
+from simdist._src.models.rng import seed_global_rngs
+from simdist._src.models.user_module import ModuleTask, ModuleWorkload
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.worker.program.objective import RngKey
 from simdist.optimizers import AdamW
-from simdist.program.objective import RngKey
-from simdist.runs.builders import build_task
-from simdist.scenario import Scenario
-from simdist.workloads.callables import resolve_callable
-from simdist.workloads.module_adapter.forward_call import LossCaller
-from simdist.workloads.module_adapter.probe import training_modes
-from simdist.workloads.rng import seed_global_rngs
-from simdist.workloads.user_module import ModuleTask, ModuleWorkload
-from simdist.workloads.workload import Task
 
 
 def made(scenario: Scenario) -> nn.Module:

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from simdist.engines.dry_run import META
+from simdist._src.engines.dry_run import META
+from simdist._src.extras.planner.core import plan
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
 from simdist.errors import InputError
-from simdist.planner.core import plan
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.workloads.workload import Task
 from tests.models import layers
 from tests.models.layers import LAYERS
 from tests.models.plain_loop import plain_loop

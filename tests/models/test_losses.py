@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.errors import InputError, SimdistError
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.workloads.workload import Task
+from simdist._src.base.errors import InputError, SimdistError
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
 from tests.models import losses
 from tests.models.losses import LOSSES
 from tests.models.plain_loop import plain_loop

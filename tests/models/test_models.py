@@ -9,18 +9,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.ledger import Ledger
-from simdist.planner.core import plan
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario import Scenario
-from simdist.workloads.user_module import ModuleTask
-from simdist.workloads.workload import Task
+from simdist._src.clock.communication.descriptors import CollectiveOp
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.extras.planner.core import plan
+from simdist._src.models.user_module import ModuleTask
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.timing_builders import build_step_simulator
+from tests.engines.ray.test_engine import give_the_same_bits
 from tests.models.catalogue import MODELS, Model
 from tests.models.plain_loop import drop_buffers, plain_loop
-from tests.parallelism.real_fsdp import Seen, fake_processes, train
-from tests.ray.test_engine import give_the_same_bits
+from tests.training.parallelism.real_fsdp import Seen, fake_processes, train
 
 BATCH = 4
 

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.builders import build_engine, build_job, build_task
 from simdist.errors import InputError
-from simdist.planner.core import plan
-from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.workloads import ModuleWorkload
 from tests.runs.test_final_model import make_data
 from tests.runs.test_final_model import scenario as with_buffers
-from tests.schedules.test_training_pass import scenario
+from tests.training.schedules.test_training_pass import scenario
 
 
 class Checkpointed(nn.Sequential):

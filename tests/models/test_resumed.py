@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.yaml_io import dump_yaml
 from tests.models.catalogue import MODELS
 from tests.runs.resumed_runs import Call, call, cut, same_run, summary
 

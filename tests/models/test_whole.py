@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
 from simdist.errors import InputError
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.workloads.workload import Task
 from tests.models import whole
 from tests.models.plain_loop import plain_loop
 from tests.models.whole import MODELS

@@ -25,11 +25,11 @@ from scenarios import (
     scaling,
 )
 from simdist import Scenario
-from simdist.planner.candidates import BASELINE, select_precision
-from simdist.planner.families import Knobs, ModelShape, Setting
-from simdist.scenario.overrides import override
+from simdist._src.extras.planner.candidates import BASELINE, select_precision
+from simdist._src.extras.planner.families import Knobs, ModelShape, Setting
+from simdist._src.runs.scenario.overrides import override
+from tests.extras.planner.few_families import BY_LABEL
 from tests.pages.blocks import ROOT, blocks_of
-from tests.planner.few_families import BY_LABEL
 
 FINDINGS = ROOT / "analysis" / "findings"
 GUIDE = "docs/compression.md"
@@ -154,14 +154,14 @@ RANK_MISMATCH = {
 CLAIMS = [
     Claim(f"{GUIDE}#", "best recipe", build_best_recipe, apply_recipe_snippet, ONE_SHARD),
     Claim(
-        "simdist/planner/families.py",
+        "simdist/_src/extras/planner/families.py",
         "best recipe",
         build_best_recipe,
         partial(apply_ranked_setting, "Orth-Dion", Knobs(rank=1 / 4, bits=4)),
         RANKED,
     ),
     Claim(
-        "simdist/planner/families.py",
+        "simdist/_src/extras/planner/families.py",
         ONE_BIT_MUON,
         partial(build_best_recipe, ONE_BIT_MUON),
         partial(apply_ranked_setting, "Encoded Muon", Knobs(bits=1)),
@@ -170,14 +170,14 @@ CLAIMS = [
         | dict.fromkeys(["optimizer.lr", "optimizer.auxiliary.lr"], "all families of Muon have the rates of MuLoCo"),
     ),
     Claim(
-        "simdist/planner/families.py",
+        "simdist/_src/extras/planner/families.py",
         TUNED_MULOCO,
         build_tuned_muloco,
         partial(apply_ranked_setting, "MuLoCo", Knobs(12, bits=2)),
         RANKED | {"schedule.outer": "all intervals of the family have the published outer optimizer"},
     ),
     Claim(
-        "simdist/optimizers/orth_dion.py",
+        "simdist/_src/training/optimizers/orth_dion.py",
         studies.LOW_RANK,
         partial(build_tuned_method, studies.small, "small", studies.LOW_RANK),
         apply_momentum_form,

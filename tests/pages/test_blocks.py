@@ -19,20 +19,20 @@ from unittest import mock
 import pytest
 from typer.main import get_command
 
-from simdist.commands import script_entry
-from simdist.commands.cli import app
-from simdist.commands.init_command import METHOD_FILE
-from simdist.commands.shell_completion import scenario_keys
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.runs.resume_validation import check_timing_keys
-from simdist.runs.site_specs import parse_cluster
-from simdist.runs.sites import SiteLayout
-from simdist.runs.sweep.runner import expand_sweep
-from simdist.scenario import Scenario
-from simdist.scenario.dotted_keys import SECTION_SELECTORS
-from simdist.scenario.launch_settings import configure_launch
-from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
-from simdist.settings.registry import load_file
+from simdist._src.base.settings.registry import load_file
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.frontend.commands import script_entry
+from simdist._src.frontend.commands.cli import app
+from simdist._src.frontend.commands.init_command import METHOD_FILE
+from simdist._src.frontend.commands.shell_completion import scenario_keys
+from simdist._src.runs.resume_validation import check_timing_keys
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.dotted_keys import SECTION_SELECTORS
+from simdist._src.runs.scenario.launch_settings import configure_launch
+from simdist._src.runs.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
+from simdist._src.runs.site_specs import parse_cluster
+from simdist._src.runs.sites import SiteLayout
+from simdist._src.runs.sweep.runner import expand_sweep
 from tests.pages.blocks import (
     BLOCKS,
     FINE_TUNING,
@@ -218,7 +218,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     [
         pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
-        # tests/optim/test_trainers.py trains with the trainers' blocks.
+        # tests/extras/real_jobs/test_trainers.py trains with the trainers' blocks.
         if block.language == "python" and block not in FINE_TUNING and block.section != "Run it in a trainer"
     ],
 )

@@ -9,11 +9,11 @@ import torch
 import torch.nn.functional as F
 
 import simdist
-from simdist.workloads.hugging_face import save_byte_tokenizer
+from simdist._src.models.hugging_face import save_byte_tokenizer
+from tests.models.user_tuning import llama
 from tests.pages.blocks import FINE_TUNING, commands
 from tests.pages.workspace import CUT
 from tests.runs.resumed_runs import call
-from tests.workloads.user_tuning import llama
 
 __all__ = ["call"]  # a fixture
 

@@ -6,7 +6,7 @@ import pytest
 
 import simdist
 from analysis.findings import recompute
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 from tests.pages.blocks import PAGES, ROOT
 from tests.pages.measured_settings import (
     CLAIMS,

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import pytest
 
-from simdist.scenario.loading import load, parse_over, parse_set
-from simdist.studies.loading import load_study
+from simdist._src.extras.studies.loading import load_study
+from simdist._src.runs.scenario.loading import load, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, ROOT, SHELLS, commands, docstring_blocks
 from tests.pages.test_blocks import GROUP, _expand_scenario_command
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from simdist.runs.site_specs import parse_cluster
-from tests.launcher.warm_host import fork_hosts
+from simdist._src.runs.site_specs import parse_cluster
+from tests.extras.launcher.warm_host import fork_hosts
 from tests.pages.blocks import BLOCKS, FINE_TUNING, ROOT, SHELLS, Block, blocks_of, commands, quoted_output
 from tests.pages.not_run import reason
 from tests.pages.workspace import SHOWN, key_of, populate

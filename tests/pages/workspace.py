@@ -31,7 +31,7 @@ class MyOptimizer(torch.optim.SGD):
 CODEC = """
 from typing import ClassVar
 import torch
-from simdist.codecs import Cast
+from simdist._src.worker.codecs import Cast
 
 class Mine(Cast):
     name: ClassVar[str] = "mine"
@@ -85,7 +85,7 @@ def populate(folder: Path, page: str) -> None:
     for name, text in BROUGHT.items():
         _write(folder / name, text)
     for name, recording in RECORDED.items():
-        _write(folder / name, (ROOT / "tests" / "calibration" / "data" / recording).read_text(encoding="utf-8"))
+        _write(folder / name, (ROOT / "tests/extras/calibration/data" / recording).read_text(encoding="utf-8"))
     for block in blocks_of(page):
         if block.language == "yaml":
             _write(folder / SHOWN[key_of(block)][0], block.text)

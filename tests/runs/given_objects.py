@@ -14,9 +14,9 @@ from torch import nn
 from torch.nn.utils import parametrizations
 from torch.utils.data import TensorDataset
 
+from simdist._src.models.rng import seed_global_rngs
 from simdist.optimizers import SGD
 from simdist.workloads import ParamSpec, Task, Unit, Workload
-from simdist.workloads.rng import seed_global_rngs
 
 
 class Net(nn.Module):

@@ -1,7 +1,7 @@
 """A tiny decoder with Orth-Dion on two replicas, for the tests of compression by role and of factor codecs."""
 
-from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.overrides import override
 
 DECODER = {"name": "decoder", "width": 16, "depth": 1, "heads": 2, "hidden": 20, "vocabulary": 256}
 

@@ -12,12 +12,12 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.commands.cli import app
-from simdist.files.yaml_io import dump_yaml
-from simdist.reports.compare import target_stops
-from simdist.reports.figures.comparison import draw_all
-from simdist.reports.page import html_report as reports
-from simdist.reports.simulation import required_bandwidth
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.frontend.commands.cli import app
+from simdist._src.reports.compare import target_stops
+from simdist._src.reports.figures.comparison import draw_all
+from simdist._src.reports.page import html_report as reports
+from simdist._src.reports.simulation import required_bandwidth
 from tests.engines.test_checkpoint_state import scenario
 
 STEPS = 7

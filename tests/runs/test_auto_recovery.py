@@ -21,10 +21,10 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump_yaml
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
-from tests.ray.several_nodes import cluster_of
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from tests.engines.ray.several_nodes import cluster_of
 from tests.warm_python import WarmPython
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -38,7 +38,7 @@ import os
 import signal
 import threading
 from pathlib import Path
-from simdist.workloads.synthetic_regression import Teacher, TeacherTask
+from simdist._src.models.synthetic_regression import Teacher, TeacherTask
 
 
 class Mortal(Teacher):
@@ -74,8 +74,8 @@ class MortalTask(TeacherTask):
 TORN = """
 import os, signal, sys
 from collections import Counter
-from simdist.commands import cli
-from simdist.storage import checkpoints
+from simdist._src.frontend.commands import cli
+from simdist._src.runs.storage import checkpoints
 
 last_step = int(sys.argv.pop(1))
 fraction = float(sys.argv.pop(1))
@@ -216,7 +216,7 @@ def test_run_recovers_exactly_after_a_node_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, nodes: Any, expected: dict[str, Any]
 ) -> None:
     """The run continues with both actors on the remaining node."""
-    from tests.ray.several_nodes import STORE
+    from tests.engines.ray.several_nodes import STORE
 
     delay = plan(project, draw, "node")
     chosen = scenario(project, {"name": "ray", "actors": 2}, draw.randint(1, 4))
@@ -235,7 +235,7 @@ def test_run_recovers_exactly_after_a_node_is_killed(
 
 def start_simdist(*arguments: Any) -> subprocess.Popen[str]:
     """Start simdist in a process of its own, whose standard error is piped."""
-    command = [sys.executable, "-m", "simdist.commands.cli", *map(str, arguments), "--quiet"]
+    command = [sys.executable, "-m", "simdist._src.frontend.commands.cli", *map(str, arguments), "--quiet"]
     root = str(Path(__file__).parents[2])
     path = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
     return subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env={**os.environ, "PYTHONPATH": path})

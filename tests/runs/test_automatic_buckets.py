@@ -7,16 +7,16 @@ import pytest
 import torch
 
 import simdist
+from simdist._src.clock.timing.compute.stragglers import Lognormal, Occasional, sample_steps
+from simdist._src.extras.measurement.methods import prepare_scenario
+from simdist._src.extras.planner.core import SimulatorCache, plan
+from simdist._src.runs.replay.core import replay
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.timing_builders import build_step_simulator
 from simdist.errors import InputError
-from simdist.measurement.methods import prepare_scenario
 from simdist.optim import build_optimizer
-from simdist.planner.core import SimulatorCache, plan
-from simdist.runs.replay.core import replay
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario.overrides import override
-from simdist.timing.compute.stragglers import Lognormal, Occasional, sample_steps
 from simdist.timing.overlap import Dataflow
-from tests.planner.drawn_directions import find_bucket_change, write_trace
+from tests.extras.planner.drawn_directions import find_bucket_change, write_trace
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
@@ -127,7 +127,7 @@ def test_larger_meshes_choose_on_fewer_draws_of_stragglers(monkeypatch, workers,
         return ()
 
     planned = plan(configure({"mesh.replicas": workers}))
-    monkeypatch.setattr("simdist.runs.timing_builders.sample_steps", sample)
+    monkeypatch.setattr("simdist._src.runs.timing_builders.sample_steps", sample)
     slowed = override(planned.scenario, {"compute.stragglers": {"name": "lognormal", "sigma": 0.3}})
     build_step_simulator(slowed).choose_buckets(planned.ops[0])
     assert counts == {draws}
@@ -214,7 +214,7 @@ def test_a_job_whose_scenario_cannot_be_planned_takes_the_number_of_its_run(tmp_
     def fail(scenario):
         raise InputError("no shapes")
 
-    monkeypatch.setattr("simdist.planner.job_buckets.plan_buckets", fail)
+    monkeypatch.setattr("simdist._src.extras.planner.job_buckets.plan_buckets", fail)
     (tmp_path / "scenario.yaml").write_text(configure().to_yaml())
     (tmp_path / "summary.json").write_text(summary)
     with pytest.warns(UserWarning, match="mesh.replicas"):

@@ -19,8 +19,8 @@ import pytest
 import torch
 
 import simdist
-from simdist.commands.cli import app
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.frontend.commands.cli import app
 from tests.runs.resumed_runs import HEARING
 
 Call = Callable[..., tuple[int, str]]
@@ -186,8 +186,8 @@ MARKING = """
 from pathlib import Path
 from simdist import Scenario
 from simdist.optimizers import SGD
-from simdist.scenario import MeshSettings
-from simdist.workloads.synthetic_regression import Teacher, TeacherTask
+from simdist._src.runs.scenario import MeshSettings
+from simdist._src.models.synthetic_regression import Teacher, TeacherTask
 
 
 class Marking(Teacher):
@@ -243,7 +243,7 @@ def test_ctrl_c_saves_results_and_leaves_no_processes(tmp_path: Path, engine: st
     reached, mark = tmp_path / "reached", uuid.uuid4().hex
     (tmp_path / "endless.py").write_text(MARKING.replace("{mark}", str(reached)))
     # a shell starts background jobs with SIGINT ignored, which children inherit: also under such a pytest it must work
-    begin = f"{HEARING}from simdist.commands.cli import main; main()"
+    begin = f"{HEARING}from simdist._src.frontend.commands.cli import main; main()"
     command = [sys.executable, "-c", begin, "run", "endless.py", "--out", "run"]
     options = [f"--engine={engine}", f"--set=schedule.name={schedule}"]
     environment = {**os.environ, "SIMDIST_TEST_MARK": mark}

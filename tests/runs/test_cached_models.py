@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-from simdist.ray.notices import take_notices
-from simdist.runs.builders import build_task
-from simdist.runs.input_consistency import DriverInputs
-from tests.parallelism.test_streaming import describe_module, make_scenario
+from simdist._src.engines.ray.notices import take_notices
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.input_consistency import DriverInputs
+from tests.training.parallelism.test_streaming import describe_module, make_scenario
 
 
 @cache
@@ -31,7 +31,7 @@ def make_isolated_model():
 
 @pytest.mark.parametrize(("driver", "actor"), [("new", "new"), ("used", "new"), ("new", "used")])
 def test_an_actor_starts_from_the_drivers_head_or_says_so(driver, actor, monkeypatch):
-    monkeypatch.setattr("simdist.runs.input_consistency.format_node_name", lambda: "the node")
+    monkeypatch.setattr("simdist._src.runs.input_consistency.format_node_name", lambda: "the node")
     scenario = make_scenario(False, workload=describe_module("Plain", model=make_model))
     load_backbone.cache_clear()
     if driver == "used":

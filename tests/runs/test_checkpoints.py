@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.files.yaml_io import dump_yaml
-from simdist.runs.runner import run
-from simdist.storage.output_folder import lock_folder
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.runs.runner import run
+from simdist._src.runs.storage.output_folder import lock_folder
 from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, rows, same_run, summary, whole
 

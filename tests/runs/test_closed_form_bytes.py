@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from simdist.communication.descriptors import CollectiveOp
-from simdist.communication.ledger import Ledger
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario import Scenario
+from simdist._src.clock.communication.descriptors import CollectiveOp
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.timing_builders import build_step_simulator
 
 WIDTH, HIDDEN, DEPTH, VOCABULARY, RANK = 12, 13, 2, 256, 2
 GPT = {

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist._src.runs import code_hash as own
+from simdist._src.runs.sweep.runner import is_point_finished
 from simdist.errors import InputError
-from simdist.runs import code_hash as own
-from simdist.runs.sweep.runner import is_point_finished
-from tests.api.small import scenario
+from tests.frontend.api.small import scenario
 
 FILE = '''
 """My study."""
-from simdist.codecs import SignCodec as Sign
+from simdist._src.worker.codecs import SignCodec as Sign
 from helping import factor
 
 LEVELS = 3

@@ -10,13 +10,13 @@ import torch
 from torch import nn
 
 from simdist import Scenario
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.page.html_report import write_report
+from simdist._src.runs.builders import build_job, build_task
+from simdist._src.runs.resume import resume
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario.overrides import override
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
-from simdist.reports.page.html_report import write_report
-from simdist.runs.builders import build_job, build_task
-from simdist.runs.resume import resume
-from simdist.runs.runner import run
-from simdist.scenario.overrides import override
 
 SITES = ["<b>north</b>", "$south$", "_east", "west"]
 DIGITS = {"name": "digits", "hidden": 16, "depth": 1, "batch": 8, "validation_batches": 1}
@@ -170,8 +170,8 @@ def test_drift_under_diloco_grows_with_heterogeneity(tmp_path):
 
 @pytest.mark.slow
 def test_the_report_shows_shards_and_drift_with_labels_as_text(tmp_path, monkeypatch):
-    from simdist.reports.figures.comparison import FIGURE_BUILDERS
-    from simdist.reports.page import html_report
+    from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+    from simdist._src.reports.page import html_report
 
     folder = run(make_scenario(schedule={"name": "diloco", "every": 2}), tmp_path / "run", False)
     comparison = compare([folder])

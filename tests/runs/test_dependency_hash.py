@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from simdist.runs.dependency_hash import hash_dependencies
+from simdist._src.runs.dependency_hash import hash_dependencies
 
 IMPORTS = """
 import argparse, collections, dataclasses, enum, functools, io, logging, pathlib, random, re, threading, types
@@ -138,7 +138,7 @@ def test_hashes_are_named_as_in_the_code(hash_program):
 
 PROCESS = """
 import json, sys
-from simdist.runs.dependency_hash import hash_dependencies
+from simdist._src.runs.dependency_hash import hash_dependencies
 for text in json.load(sys.stdin):
     main = sys.modules["__main__"] = type(sys)("__main__")
     exec(text, vars(main))

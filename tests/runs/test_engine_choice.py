@@ -5,14 +5,14 @@ import torch
 
 import simdist
 from simdist import Scenario
-from simdist.engines import step_metrics
-from simdist.engines.engine import LATE_STEPS
-from simdist.engines.lockstep import LockstepBlock
-from simdist.errors import Diverged, RunError
-from simdist.runs import engine_choice
-from simdist.runs.builders import build_job, build_task
-from simdist.runs.engine_choice import choose_engine, recall_engine
-from simdist.scenario.overrides import override
+from simdist._src.base.errors import Diverged, RunError
+from simdist._src.engines import step_metrics
+from simdist._src.engines.engine import LATE_STEPS
+from simdist._src.engines.lockstep import LockstepBlock
+from simdist._src.runs import engine_choice
+from simdist._src.runs.builders import build_job, build_task
+from simdist._src.runs.engine_choice import choose_engine, recall_engine
+from simdist._src.runs.scenario.overrides import override
 
 INLINE = {"name": "inline", "block": "inline"}
 STACKED = {"name": "stacked", "block": "inline", "threads": 1}

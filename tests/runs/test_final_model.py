@@ -9,9 +9,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import simdist
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.staging import open_results
 from simdist.errors import InputError
-from simdist.scenario.overrides import override
-from simdist.storage.staging import open_results
 from simdist.workloads import ModuleWorkload
 from tests.runs.resumed_runs import call
 

@@ -17,16 +17,16 @@ from torch.nn.parameter import is_lazy
 
 import simdist
 from simdist import Scenario
-from simdist.errors import InputError, RunError
-from simdist.runs.builders import build_task
-from simdist.runs.input_consistency import DriverInputs
-from simdist.scenario.overrides import override
-from simdist.settings.registry import load_file
+from simdist._src.base.errors import InputError, RunError
+from simdist._src.base.settings.registry import load_file
+from simdist._src.models.module_adapter.meta_module import ModuleShapes
+from simdist._src.models.user_objects import shared_tensors
+from simdist._src.models.user_objects.module_isolation import open_loan
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.input_consistency import DriverInputs
+from simdist._src.runs.scenario.overrides import override
 from simdist.testing import check_method
 from simdist.workloads import Task
-from simdist.workloads.module_adapter.meta_module import ModuleShapes
-from simdist.workloads.user_objects import shared_tensors
-from simdist.workloads.user_objects.module_isolation import open_loan
 from tests.runs import given_objects as given
 
 FILE = given.__name__

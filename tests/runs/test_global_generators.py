@@ -10,17 +10,17 @@ import pytest
 import rich.style  # noqa: F401 - draws a number when it is imported
 import torch
 
-from simdist.codecs import codec_named
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.storage.recorder import params_sha256
-from tests.aggregation.catalogue import CATALOGUE as COMPRESSIONS
-from tests.codecs.catalogue import CATALOGUE as CODECS
-from tests.codecs.noises import seeded, spread
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.storage.recorder import params_sha256
+from simdist._src.worker.codecs import codec_named
 from tests.engines.test_checkpoint_state import scenario
 from tests.models.catalogue import MODELS
-from tests.optimizers.catalogue import CASES, Case
-from tests.workloads.test_invariants import WORKLOADS
+from tests.models.test_invariants import WORKLOADS
+from tests.training.aggregation.catalogue import CATALOGUE as COMPRESSIONS
+from tests.training.optimizers.catalogue import CASES, Case
+from tests.worker.codecs.catalogue import CATALOGUE as CODECS
+from tests.worker.codecs.noises import seeded, spread
 
 
 def state() -> list[Any]:

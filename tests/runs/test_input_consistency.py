@@ -11,10 +11,10 @@ import pytest
 
 import simdist
 from simdist import Scenario
+from simdist._src.engines.ray import runtime_env
+from simdist._src.runs import input_consistency
+from simdist._src.runs.input_consistency import DriverInputs
 from simdist.errors import InputError
-from simdist.ray import runtime_env
-from simdist.runs import input_consistency
-from simdist.runs.input_consistency import DriverInputs
 
 
 @pytest.mark.parametrize("was_sent", [False, True])

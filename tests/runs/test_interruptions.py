@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 import simdist
-from simdist.errors import RunError, WorkersLost
-from simdist.machine import signals
-from simdist.runs import driver, host_choice, job_host, runner
-from simdist.runs.callbacks import RunCallbacks
-from simdist.runs.event.record import EventRecord
-from simdist.runs.lockstep.record import LockstepRecord
-from simdist.runs.observers import SweepObserver
-from simdist.runs.session import Session
-from simdist.storage import recorder
-from simdist.storage.checkpoints import CheckpointManager
-from tests.api.test_notebooks import CELL, cell, of
+from simdist._src.base.errors import RunError, WorkersLost
+from simdist._src.base.machine import signals
+from simdist._src.runs import driver, host_choice, job_host, runner
+from simdist._src.runs.callbacks import RunCallbacks
+from simdist._src.runs.event.record import EventRecord
+from simdist._src.runs.lockstep.record import LockstepRecord
+from simdist._src.runs.observers import SweepObserver
+from simdist._src.runs.session import Session
+from simdist._src.runs.storage import recorder
+from simdist._src.runs.storage.checkpoints import CheckpointManager
+from tests.frontend.api.test_notebooks import CELL, cell, of
 from tests.runs.resumed_runs import call, rows, summary
 from tests.runs.test_resume_validation import contents
 
@@ -311,7 +311,7 @@ def test_tuning_stops_after_its_finished_trial(before_call):
 RAY_SCRIPT = """
 import os, signal, sys
 import ray, simdist
-from simdist.runs import driver
+from simdist._src.runs import driver
 from tests.runs.test_interruptions import make_scenario
 
 def before(owner, name, nth):
@@ -328,7 +328,7 @@ def kill_actor(row):
     if row["step"] == 3:
         ray.kill(groups[0]._actors[0])
 
-from simdist.ray.actors import ActorGroup
+from simdist._src.engines.ray.actors import ActorGroup
 groups, start = [], ActorGroup.start
 ActorGroup.start = lambda self, *args: groups.append(self) or start(self, *args)
 before(ActorGroup, "open_listeners", 2)

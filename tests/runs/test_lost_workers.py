@@ -15,14 +15,14 @@ from typing import Any, ClassVar
 
 import pytest
 
-from simdist.engines.engine import Engine, LocalEngine
-from simdist.engines.lockstep import StepOutcome
-from simdist.errors import WorkersLost
-from simdist.files.yaml_io import dump_yaml
-from simdist.runs import builders, job_host
-from simdist.runs.event.record import EventRecord
-from simdist.runs.lockstep import record
-from simdist.storage import atomic, checkpoints, recorder
+from simdist._src.base.errors import WorkersLost
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.engines.engine import Engine, LocalEngine
+from simdist._src.engines.lockstep import StepOutcome
+from simdist._src.runs import builders, job_host
+from simdist._src.runs.event.record import EventRecord
+from simdist._src.runs.lockstep import record
+from simdist._src.runs.storage import atomic, checkpoints, recorder
 from tests.engines.test_checkpoint_state import scenario
 from tests.runs.resumed_runs import HEARING, Call, call, copy_of, same_run, settings, summary, whole
 
@@ -101,7 +101,7 @@ def test_recovery_from_worker_loss_equals_an_uninterrupted_run(
 def test_restarts_from_one_checkpoint_are_limited_by_engine_retries(
     call: Call, whole: Path, frail: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("simdist.runs.driver.DEFAULT_RETRIES", 1)
+    monkeypatch.setattr("simdist._src.runs.driver.DEFAULT_RETRIES", 1)
     frail |= {1, 3, 5, 6}
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
     assert status == 3
@@ -198,7 +198,7 @@ def test_full_disk_while_writing_results_keeps_the_last_checkpoint(
 def test_a_signal_finishes_the_step_and_saves(tmp_path: Path, name: str) -> None:
     file = tmp_path / "long.yaml"
     file.write_text(dump_yaml({**settings(), "steps": 100_000, "checkpoint": {"every_seconds": 0.5}}))
-    begin = f"{HEARING}from simdist.commands.cli import main; main()"
+    begin = f"{HEARING}from simdist._src.frontend.commands.cli import main; main()"
     command = [sys.executable, "-c", begin, "run", str(file), "--out", "stopped", "--quiet"]
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         deadline = time.monotonic() + 200

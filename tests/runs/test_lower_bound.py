@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp
-from simdist.communication.event_log import EventLog, WorkerTurn
-from simdist.runs.replay import core
-from simdist.runs.replay.core import open_recording, replay
-from simdist.runs.replay.lower_bound import LowerBoundError, check_lower_bound
-from simdist.scenario.timing_config import Conditions
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp
+from simdist._src.clock.communication.event_log import EventLog, WorkerTurn
+from simdist._src.runs.replay import core
+from simdist._src.runs.replay.core import open_recording, replay
+from simdist._src.runs.replay.lower_bound import LowerBoundError, check_lower_bound
+from simdist._src.runs.scenario.timing_config import Conditions
 
 SIZE = 12_000
 FORWARD = (ComputeOp(1e3, purpose="forward"),)

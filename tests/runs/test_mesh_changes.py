@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import simdist
+from simdist._src.runs.storage.run_reader import read_run
 from simdist.errors import InputError
-from simdist.storage.run_reader import read_run
 from tests.runs.resumed_runs import call, cut, rows, same_run, summary  # noqa: F401 - call is a fixture
 
 WIDER = {"mesh.replicas": 2, "mesh.shards": 3, "workload.batch": 2}

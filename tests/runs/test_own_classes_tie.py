@@ -8,20 +8,20 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist._src.base.settings import Settings
+from simdist._src.base.settings.registry import load_file
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.training.optimizers.torch_bridge.adapter import TorchOptimizer
+from simdist._src.worker.codecs import codec_named
 from simdist.aggregation import Aggregation
-from simdist.codecs import codec_named
 from simdist.errors import InputError
 from simdist.optimizers import OrthDion
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
-from simdist.planner.core import plan
-from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
-from simdist.settings import Settings
-from simdist.settings.registry import load_file
-from tests.aggregation import catalogue as compressors
-from tests.codecs import catalogue as codecs
-from tests.optimizers import catalogue as optimizers
-from tests.schedules import test_invariants as schedule_cases
+from tests.training.aggregation import catalogue as compressors
+from tests.training.optimizers import catalogue as optimizers
+from tests.training.schedules import test_invariants as schedule_cases
+from tests.worker.codecs import catalogue as codecs
 
 MAIN_METHODS = {"update", "mean", "combine", "encode", "decode", "program", "build_program"}
 #: An override of this hook selects another exchange, in which every replica receives the whole factor.

@@ -8,16 +8,16 @@ import pytest
 import torch
 
 from simdist import Scenario
+from simdist._src.models.hugging_face import hash_model_files
+from simdist._src.runs.input_consistency import DriverInputs
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.start_state import StartState, check_commits, list_libraries, pin_commits
+from simdist._src.runs.storage.recorder import Recorder
+from simdist._src.runs.sweep import shared_starts
+from simdist._src.runs.sweep.runner import Point
+from simdist._src.runs.sweep.stored_starts import check_stored_starts
+from simdist._src.runs.user_code import watch_user_code
 from simdist.errors import InputError
-from simdist.runs.input_consistency import DriverInputs
-from simdist.runs.start_state import StartState, check_commits, list_libraries, pin_commits
-from simdist.runs.sweep import shared_starts
-from simdist.runs.sweep.runner import Point
-from simdist.runs.sweep.stored_starts import check_stored_starts
-from simdist.runs.user_code import watch_user_code
-from simdist.scenario.overrides import override
-from simdist.storage.recorder import Recorder
-from simdist.workloads.hugging_face import hash_model_files
 from tests.runs.test_start_state import DISK, make_scenario
 
 OLD = "a" * 40
@@ -41,7 +41,7 @@ def publish(tmp_path, monkeypatch):
 
 
 def test_a_revision_is_resolved_once_per_command_and_reaches_the_nodes(publish, monkeypatch):
-    monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)
+    monkeypatch.setattr("simdist._src.engines.ray.runtime_env._was_uploaded", lambda: False)
     workload = {"name": "transformers", "model": "lab/base", "revision": "dev", "tokenizer": "lab/words"}
     scenario = Scenario(workload=workload, optimizer={"name": "sgd", "lr": 0.1})
     publish("base", "dev", OLD)
@@ -97,12 +97,12 @@ def move_to(monkeypatch):
             monkeypatch.setattr(f"simdist.{module}.format_node_name", lambda: node)
         monkeypatch.setattr(shared_starts, "get_node_id", lambda: node)
         monkeypatch.setattr(shared_starts, "_built", {})
-        monkeypatch.setattr("simdist.runs.start_state.is_built_again", lambda scenario: False)
+        monkeypatch.setattr("simdist._src.runs.start_state.is_built_again", lambda scenario: False)
 
-    monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)
-    monkeypatch.setattr("simdist.ray.tasks.run_folder_jobs", run_here)
+    monkeypatch.setattr("simdist._src.engines.ray.runtime_env._was_uploaded", lambda: False)
+    monkeypatch.setattr("simdist._src.engines.ray.tasks.run_folder_jobs", run_here)
     # A real node is a new process, which has not imported the files that earlier tests have edited.
-    monkeypatch.setattr("simdist.runs.input_consistency._user_module_files", set)
+    monkeypatch.setattr("simdist._src.runs.input_consistency._user_module_files", set)
     return move
 
 

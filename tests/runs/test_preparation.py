@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from simdist.commands.check_command import check_scenario
+from simdist._src.clock.timing.compute import profiles
+from simdist._src.frontend.commands.check_command import check_scenario
+from simdist._src.runs.builders import build_job, build_task
+from simdist._src.runs.preparation import prepare_run
+from simdist._src.runs.scenario import Scenario
 from simdist.errors import InputError
-from simdist.runs.builders import build_job, build_task
-from simdist.runs.preparation import prepare_run
-from simdist.scenario import Scenario
-from simdist.timing.compute import profiles
 
 
 def make_scenario(folder: Path, profile: str, **sections: Any) -> Scenario:

@@ -6,14 +6,14 @@ import pytest
 import torch
 
 import simdist
-from simdist.commands.check_command import check_scenario
-from simdist.engines.engine import LocalEngine
-from simdist.errors import InputError
-from simdist.machine import limits
-from simdist.machine.limits import Capacity
-from simdist.runs import streaming_choice
-from simdist.runs.builders import build_job, build_program, build_task, build_wiring
-from simdist.runs.process_memory import (
+from simdist._src.base.machine import limits
+from simdist._src.base.machine.limits import Capacity
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.frontend.commands.check_command import check_scenario
+from simdist._src.models.activation_memory import LiveMemoryTracker
+from simdist._src.runs import streaming_choice
+from simdist._src.runs.builders import build_job, build_program, build_task, build_wiring
+from simdist._src.runs.process_memory import (
     TOLERANCE,
     estimate_heap_slack,
     estimate_least_memory,
@@ -21,10 +21,10 @@ from simdist.runs.process_memory import (
     estimate_peak_bytes,
     estimate_tensor_bytes,
 )
-from simdist.runs.streaming_choice import explain_whole_model
-from simdist.scenario import Scenario
-from simdist.workloads.activation_memory import LiveMemoryTracker
-from tests.parallelism.test_streaming import describe_module, select_streaming
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.streaming_choice import explain_whole_model
+from simdist.errors import InputError
+from tests.training.parallelism.test_streaming import describe_module, select_streaming
 
 #: 54 MB of parameters, which no test allocates.
 LARGE = {"name": "decoder", "width": 256, "depth": 16, "heads": 4, "hidden": 768, "vocabulary": 256, "context": 8}

@@ -12,9 +12,9 @@ import torch
 from rich.console import Console
 
 import simdist
-from simdist.runs import builders
-from simdist.runs.progress import Progress, _split
-from simdist.runs.runner import run
+from simdist._src.runs import builders
+from simdist._src.runs.progress import Progress, _split
+from simdist._src.runs.runner import run
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_a_gpu_run_records_its_own_peak(
     peaks = [3 * 10**9, 7 * 10**9]
     monkeypatch.setattr(builders, "select_device", lambda scenario: torch.device("cpu"))
     cuda = SimpleNamespace(is_initialized=lambda: True, reset_peak_memory_stats=peaks.pop)
-    monkeypatch.setattr("simdist.runs.driver.torch", SimpleNamespace(cuda=cuda))
+    monkeypatch.setattr("simdist._src.runs.driver.torch", SimpleNamespace(cuda=cuda))
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda: max(peaks))
     folder = run(make_scenario(steps=1, engine={"name": "inline", "device": "cuda"}), tmp_path / "run")
     assert simdist.load(folder).summary["peak_gpu_bytes"] == 3 * 10**9

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.program.rank_collapse import RANK_LOSS
-from simdist.runs.rank_collapse_warning import PATIENCE, RankMonitor
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
+from simdist._src.runs.rank_collapse_warning import PATIENCE, RankMonitor
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.worker.program.rank_collapse import RANK_LOSS
 
 TEACHER = {"name": "teacher", "rows": 32, "columns": 32, "noise": 0.0, "spectrum": [1.0, 0.5]}
 ORTH_DION = {"name": "orth_dion", "lr": 0.01, "rank": 8}

@@ -7,10 +7,10 @@ import pytest
 
 import simdist
 from simdist import Sweep
+from simdist._src.extras.planner.model_replacement import build_plan_points
+from simdist._src.models.presets import presets
+from simdist._src.runs.sites import SiteLayout
 from simdist.errors import InputError
-from simdist.planner.model_replacement import build_plan_points
-from simdist.runs.sites import SiteLayout
-from simdist.workloads.presets import presets
 from tests.runs.recipes import make_scenario
 from tests.runs.resumed_runs import call, cut, same_run, summary
 

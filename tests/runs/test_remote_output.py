@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from simdist.commands.cli import app
-from simdist.files.remote import list_local_files
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.remote import list_local_files
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.frontend.commands.cli import app
 
 Call = Callable[..., tuple[int, str, str]]
 SCENARIO: dict[str, Any] = {

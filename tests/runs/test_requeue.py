@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from simdist.machine.signals import discard_signal
-from simdist.ray.signal_shield import set_worker_handlers, shield_new_processes
-from simdist.runs.lockstep.record import LockstepRecord
+from simdist._src.base.machine.signals import discard_signal
+from simdist._src.engines.ray.signal_shield import set_worker_handlers, shield_new_processes
+from simdist._src.runs.lockstep.record import LockstepRecord
 from tests.runs.resumed_runs import call, summary
 from tests.runs.test_interruptions import before_call, make_scenario
 from tests.runs.test_resume_validation import contents
@@ -105,8 +105,8 @@ def test_a_signal_to_all_processes_saves_the_run_and_leaves_none(tmp_path):
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_signal_that_also_ends_the_cluster_keeps_the_results_so_far(tmp_path):
-    from tests.ray import shared
-    from tests.ray.several_nodes import cluster_of
+    from tests.engines.ray import shared
+    from tests.engines.ray.several_nodes import cluster_of
 
     shared.end()
     with cluster_of(2) as cluster, start_training(tmp_path, "--ray-address", cluster.address) as driver:

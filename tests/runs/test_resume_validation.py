@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.storage.checkpoints import FORMAT
-from simdist.storage.config_diff import flatten_config
+from simdist._src.base.files.yaml_io import dump_yaml, parse_yaml
+from simdist._src.runs.storage.checkpoints import FORMAT
+from simdist._src.runs.storage.config_diff import flatten_config
 from tests.runs.resumed_runs import STEPS, Call, call, copy_of, cut, prepared, same_run, summary, whole
 
 __all__ = ["call", "copy_of", "whole"]  # fixtures
@@ -161,7 +161,7 @@ def test_folders_of_others_behind_links_stay(call: Call, whole: Path, tmp_path: 
 def test_a_run_whose_folder_is_moved_writes_into_no_other(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from simdist.runs.session import Session
+    from simdist._src.runs.session import Session
 
     real = Session.add_row
 
@@ -184,13 +184,13 @@ def test_a_run_whose_folder_is_moved_writes_into_no_other(
 def test_a_finished_run_that_goes_further_is_unfinished_until_it_ends(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from simdist.runs import driver
+    from simdist._src.runs import driver
 
     def killed(*_: Any) -> None:
         raise SystemError
 
     monkeypatch.setattr(driver.LockstepRecord, "add", killed)
-    monkeypatch.setattr("simdist.runs.runner.Session.save", killed)
+    monkeypatch.setattr("simdist._src.runs.runner.Session.save", killed)
     assert call("resume", whole, "--quiet", "--set=steps=99")[0] == 3
     assert not (whole / "summary.json").exists()
 

@@ -13,12 +13,12 @@ import pyarrow.parquet as pq
 import pyarrow.types as types
 import pytest
 
-from simdist.commands.cli import report_error
-from simdist.errors import RunError
-from simdist.runs import runner
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
-from simdist.scenario.loading import load_scenario
+from simdist._src.base.errors import RunError
+from simdist._src.frontend.commands.cli import report_error
+from simdist._src.runs import runner
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.loading import load_scenario
 
 STEPS = 7
 COLUMNS = {

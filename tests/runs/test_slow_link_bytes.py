@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from simdist.files.yaml_io import dump_yaml
-from simdist.reports.compare.traffic import accumulate_slow_link_bytes
-from simdist.storage.run_reader import read_run
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.reports.compare.traffic import accumulate_slow_link_bytes
+from simdist._src.runs.storage.run_reader import read_run
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # fixture

@@ -14,13 +14,13 @@ from torch.utils.data import TensorDataset
 
 import simdist
 from simdist import Scenario
+from simdist._src.runs import start_state, user_state
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.input_consistency import DriverInputs, hash_inputs
+from simdist._src.runs.observers import SweepObserver
+from simdist._src.runs.start_state import StartState, check_start, describe_start
+from simdist._src.runs.sweep.runner import review_points
 from simdist.errors import InputError
-from simdist.runs import start_state, user_state
-from simdist.runs.builders import build_task
-from simdist.runs.input_consistency import DriverInputs, hash_inputs
-from simdist.runs.observers import SweepObserver
-from simdist.runs.start_state import StartState, check_start, describe_start
-from simdist.runs.sweep.runner import review_points
 
 #: What this process's files hold.
 DISK = {"weight": 0.5, "scale": 2.0, "examples": 32}

@@ -6,15 +6,15 @@ import pytest
 import yaml
 
 import simdist
-from simdist.commands.check_command import check_scenario, check_sweep
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.reports.compare.comparison import compare
-from simdist.runs.preparation import prepare_run
-from simdist.scenario import Sweep
-from simdist.scenario.overrides import override
-from simdist.storage.unused_settings import UNUSED
-from tests.planner.few_families import keep_families
-from tests.schedules.test_invariants import configure
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.frontend.commands.check_command import check_scenario, check_sweep
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.runs.preparation import prepare_run
+from simdist._src.runs.scenario import Sweep
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.unused_settings import UNUSED
+from tests.extras.planner.few_families import keep_families
+from tests.training.schedules.test_invariants import configure
 
 
 def unsharded(name, **wire):

@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import simdist
+from simdist._src.base.settings.registry import load_file
+from simdist._src.extras.studies.settings import StudySettings
+from simdist._src.runs import code_hash, user_code
 from simdist.errors import InputError
-from simdist.runs import code_hash, user_code
-from simdist.settings.registry import load_file
-from simdist.studies.settings import StudySettings
-from tests.api.test_notebooks import cell
+from tests.frontend.api.test_notebooks import cell
 from tests.runs.test_resume_validation import contents
 
 __all__ = ["cell"]  # fixture

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenario.test_bad_input import Call
-from tests.scenario.test_bad_input import call as call
-from tests.scenario.test_bad_input import scenario as scenario
+from tests.runs.scenario.test_bad_input import Call
+from tests.runs.scenario.test_bad_input import call as call
+from tests.runs.scenario.test_bad_input import scenario as scenario
 
 ENDS = {
     "exit": "raise SystemExit(0)",
@@ -87,7 +87,7 @@ def test_an_optimizer_that_does_has_failed_and_its_record_is_kept(
 
 
 STRAGGLERS = """
-from simdist.timing.compute.stragglers import Stragglers
+from simdist._src.clock.timing.compute.stragglers import Stragglers
 class Ends(Stragglers):
     name: str = "ends"
     def slowness(self, workers): return self.of_step

@@ -14,16 +14,16 @@ from pydantic import Field, ValidationError, field_validator
 from pydantic_core import PydanticCustomError
 
 import simdist
-from simdist.commands.catalogue import list_components
+from simdist._src.base.files.import_trust import block_scenario_imports
+from simdist._src.base.settings.registry import Registry, load_file
+from simdist._src.frontend.commands.catalogue import list_components
+from simdist._src.runs import code_hash
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.scenario.stacking import list_per_worker_methods
 from simdist.errors import InputError
-from simdist.files.import_trust import block_scenario_imports
 from simdist.optimizers import SAM, AdamW
-from simdist.runs import code_hash
-from simdist.scenario.overrides import override
-from simdist.scenario.stacking import list_per_worker_methods
-from simdist.settings.registry import Registry, load_file
+from tests.frontend.checks import faulty_methods as faulty
 from tests.runs.resumed_runs import call
-from tests.testing import faulty_methods as faulty
 
 __all__ = ["call"]  # a fixture
 

@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 
 import simdist
-from simdist.parallelism.job import is_validation_step
-from simdist.reports.compare.comparison import compare
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.training.parallelism.job import is_validation_step
 
 SCENARIO = simdist.Scenario(
     steps=12,

@@ -6,11 +6,11 @@ import pytest
 
 import simdist
 from simdist import Scenario
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.model_scenarios import vary_scenario
+from simdist._src.extras.planner.retiming import retime_step
+from simdist._src.runs.scenario.overrides import override
 from simdist.optimizers import OrthDion
-from simdist.planner.core import plan
-from simdist.planner.model_scenarios import vary_scenario
-from simdist.planner.retiming import retime_step
-from simdist.scenario.overrides import override
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]

@@ -1,9 +1,9 @@
 """The benchmark decoder as a simdist scenario. Select the mesh and engine with --set."""
 
 from simdist import Scenario
+from simdist._src.runs.scenario import MeshSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW
-from simdist.scenario import MeshSettings
 from simdist.workloads import ByteGPT
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from scenarios import encoded_optimizers
 from simdist import Scenario
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 
 def scenario() -> Scenario:

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from analysis.benchmarks.case import ROOT
-from simdist.ray.embedded import bind_to_loopback
-from simdist.ray.isolation import disable_api_server, ensure_auth_token
-from simdist.ray.monitoring import skip_monitoring
+from simdist._src.engines.ray.embedded import bind_to_loopback
+from simdist._src.engines.ray.isolation import disable_api_server, ensure_auth_token
+from simdist._src.engines.ray.monitoring import skip_monitoring
 
 
 @contextmanager

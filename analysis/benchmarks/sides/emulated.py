@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from analysis.benchmarks.sides.report import report, since_start
-from simdist.runs.runner import run
-from simdist.scenario.loading import load_scenario
-from simdist.storage.run_reader import read_run
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario.loading import load_scenario
+from simdist._src.runs.storage.run_reader import read_run
 
 
 class FirstStep:

@@ -17,13 +17,13 @@ from torch.nn.functional import cross_entropy
 
 from analysis.benchmarks.sides import federated_data as data
 from simdist import Scenario
+from simdist._src.runs.scenario import MeshSettings
+from simdist._src.training.parallelism.job import Job
+from simdist._src.worker.program.objective import MicroBatch, RngKey
+from simdist._src.worker.program.program import Program, Report
 from simdist.network import Star
 from simdist.optimizers import SGD
-from simdist.parallelism.job import Job
 from simdist.program import Worker
-from simdist.program.objective import MicroBatch, RngKey
-from simdist.program.program import Program, Report
-from simdist.scenario import MeshSettings
 from simdist.schedules import Schedule
 from simdist.workloads import ParamSpec, Task, Unit, Workload
 

@@ -25,7 +25,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
-from simdist.ray.isolation import disable_api_server, ensure_auth_token
+from simdist._src.engines.ray.isolation import disable_api_server, ensure_auth_token
 
 # no dependency of ours: it lives in an environment of its own
 app: Any = import_module("flwr.app")

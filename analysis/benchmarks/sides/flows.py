@@ -12,7 +12,7 @@ import time
 
 from analysis.benchmarks.sides.report import report
 from analysis.fidelity.simgrid.compare import Flow, Played, networks, play_here, play_there, random_flows
-from simdist.network import Network, drain, flow_solver
+from simdist._src.clock.network import Network, drain, flow_solver
 
 #: Simulated seconds between bursts; longer than any burst.
 PERIOD = 100.0

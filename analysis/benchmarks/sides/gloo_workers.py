@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from analysis.benchmarks.sides.modules import Decoder
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import BETAS, LR, arguments, decoder, mean
-from simdist.workloads.byte_gpt import ByteGPTTask
+from simdist._src.models.byte_gpt import ByteGPTTask
 
 
 def ddp(model: Decoder, workers: int) -> nn.Module:

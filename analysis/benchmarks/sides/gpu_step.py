@@ -26,7 +26,7 @@ from analysis.benchmarks.gpu_rows import METHODS, MODELS, ROUND, Row
 from analysis.benchmarks.sides.compiled_loop import PlainLoop
 from analysis.benchmarks.sides.report import peak_rss_bytes, report
 from analysis.benchmarks.sides.work import batches
-from simdist.workloads.decoder import Decoder
+from simdist._src.models.decoder import Decoder
 
 #: Untimed steps before and after the timed round. A run records a step only when later ones have been launched.
 MARGIN = 6

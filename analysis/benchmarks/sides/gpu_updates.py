@@ -17,8 +17,8 @@ from torch import nn
 
 import simdist
 from analysis.benchmarks.case import WARM_UP
+from simdist._src.training.optimizers import optimizers
 from simdist.optim import RuleOptimizer
-from simdist.optimizers import optimizers
 
 STEPS = WARM_UP + 9
 METHODS: dict[str, dict[str, Any]] = {

@@ -1,6 +1,6 @@
 """The benchmark decoder as ``nn.Module`` classes for DDP and ``fully_shard``.
 
-It has the operations and initial weights of :mod:`simdist.workloads.byte_gpt`, so losses match the other sides.
+It has the operations and initial weights of :mod:`simdist._src.models.byte_gpt`, so losses match the other sides.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from simdist.workloads.byte_gpt import ByteGPTTask
+from simdist._src.models.byte_gpt import ByteGPTTask
 
 
 class Norm(nn.Module):

@@ -16,10 +16,10 @@ from analysis.benchmarks.sides import demo_orth_dion
 from analysis.benchmarks.sides.plain_loop import backward, fastest_micro, leaves_of
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import batches
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario.overrides import override, parse_set
 from simdist.optimizers import OrthDion
 from simdist.program.random import normal
-from simdist.runs.builders import build_task
-from simdist.scenario.overrides import override, parse_set
 
 
 @torch.no_grad()

@@ -17,7 +17,7 @@ from torch import Tensor
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import BETAS, LR, arguments, batches, decoder
-from simdist.workloads.workload import Task
+from simdist._src.models.workload import Task
 
 Parameters = dict[str, Tensor]
 

@@ -10,9 +10,9 @@ import torch
 
 from analysis.benchmarks.sides.report import peak_rss_bytes, report, since_start
 from analysis.benchmarks.sides.work import BETAS, LR
-from simdist.runs.builders import build_task
-from simdist.scenario.loading import load_scenario
-from simdist.workloads.user_module import ModuleTask
+from simdist._src.models.user_module import ModuleTask
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.scenario.loading import load_scenario
 
 
 def main() -> None:

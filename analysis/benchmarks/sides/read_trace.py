@@ -13,8 +13,8 @@ import numpy as np
 import pandas as pd
 
 from analysis.benchmarks.sides.report import report
-from simdist.network.traces.config import BandwidthTrace
-from simdist.network.traces.reader import read_trace_file
+from simdist._src.clock.network.traces.config import BandwidthTrace
+from simdist._src.clock.network.traces.reader import read_trace_file
 
 #: Separator, decimal sign, the unit in each cell, and the first time.
 DIALECTS = {

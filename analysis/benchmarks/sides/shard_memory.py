@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from analysis.benchmarks.sides.report import list_descendants, report
-from simdist.ray.jemalloc import find_preload_variables
+from simdist._src.engines.ray.jemalloc import find_preload_variables
 
 DEPTH = 12
 CONTEXT = 16

@@ -8,12 +8,12 @@ from torch.utils.data import TensorDataset
 
 from analysis.benchmarks.sides.modules import Decoder
 from simdist import Scenario
+from simdist._src.models.byte_gpt import ByteGPTTask
+from simdist._src.models.data.corpus_loading import load_corpus
+from simdist._src.runs.scenario import MeshSettings
 from simdist.network import Star
 from simdist.optimizers import AdamW
-from simdist.scenario import MeshSettings
 from simdist.workloads import ByteGPT, ModuleWorkload
-from simdist.workloads.byte_gpt import ByteGPTTask
-from simdist.workloads.data.corpus_loading import load_corpus
 
 SMALL = ByteGPT(width=16, depth=1, heads=2, context=8, batch=1, validation_batches=1)
 FULL = ByteGPT(width=128, depth=5, heads=4, context=64, batch=8, validation_batches=1)

@@ -8,8 +8,8 @@ import os
 import torch
 from torch import Tensor
 
+from simdist._src.models.workload import Task
 from simdist.workloads import ByteGPT
-from simdist.workloads.workload import Task
 
 #: learning rate of AdamW on all sides, and of hidden matrices under Orth-Dion
 LR = 1e-3

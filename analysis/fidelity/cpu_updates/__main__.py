@@ -12,8 +12,8 @@ from scipy.optimize import least_squares
 from analysis.fidelity.cpu_updates.cases import FITTED, HELD_OUT, Case, build_methods
 from analysis.fidelity.cpu_updates.measure import measure_case
 from analysis.fidelity.cpu_updates.predict import RecordedJob
-from simdist.timing.compute.device_specs import devices
-from simdist.timing.compute.eager_costs import EagerCosts
+from simdist._src.clock.timing.compute.device_specs import devices
+from simdist._src.clock.timing.compute.eager_costs import EagerCosts
 
 MEASURED = Path(__file__).with_name("measured.csv")
 

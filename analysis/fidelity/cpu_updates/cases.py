@@ -7,7 +7,7 @@ from runpy import run_path
 from typing import NamedTuple
 
 from simdist import Scenario
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 _DEMO = run_path(str(Path(__file__).parents[3] / "scenarios" / "encoded_optimizers.py"))
 

@@ -16,10 +16,10 @@ from torch.multiprocessing.spawn import start_processes
 
 from analysis.fidelity.cpu_updates.cases import Case, build_methods
 from simdist import Scenario
-from simdist.measurement.compute_clock import ComputeClock
-from simdist.measurement.methods import Window
-from simdist.measurement.trainer import Trainer
-from simdist.scenario.overrides import override
+from simdist._src.extras.measurement.compute_clock import ComputeClock
+from simdist._src.extras.measurement.methods import Window
+from simdist._src.extras.measurement.trainer import Trainer
+from simdist._src.runs.scenario.overrides import override
 
 
 def measure_case(case: Case) -> pd.DataFrame:

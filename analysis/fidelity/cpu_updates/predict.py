@@ -6,13 +6,13 @@ from dataclasses import replace
 from statistics import fmean
 
 from simdist import Scenario
-from simdist.communication.descriptors import ComputeOp
-from simdist.runs.builders import build_engine, build_job, load_task
-from simdist.runs.timing_builders import build_compute
-from simdist.timing.compute.eager_costs import EagerCosts
-from simdist.timing.compute.roofline import PASSES
-from simdist.timing.graph.task_durations import _estimate_own_work
-from simdist.timing.overlap import Dataflow, NoOverlap
+from simdist._src.clock.communication.descriptors import ComputeOp
+from simdist._src.clock.timing.compute.eager_costs import EagerCosts
+from simdist._src.clock.timing.compute.roofline import PASSES
+from simdist._src.clock.timing.graph.task_durations import _estimate_own_work
+from simdist._src.clock.timing.overlap import Dataflow, NoOverlap
+from simdist._src.runs.builders import build_engine, build_job, load_task
+from simdist._src.runs.timing_builders import build_compute
 
 
 class RecordedJob:

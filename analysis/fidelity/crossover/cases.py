@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from scenarios import encoded_optimizers
 from simdist import Sweep
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 #: The steps between evaluations, a multiple of MuLoCo's round. The real jobs take turns of this length.

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from analysis.fidelity.crossover.cases import METHODS, TARGET_LOSS, Link
-from simdist.reports.compare.loss_metrics import find_crossings
+from simdist._src.reports.compare.loss_metrics import find_crossings
 
 PARTS = ["forward", "backward", "optimizer"]
 

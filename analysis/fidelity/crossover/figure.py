@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from analysis.fidelity.crossover.cases import METHODS, TARGET_LOSS
-from simdist.reports.figures import style
+from simdist._src.reports.figures import style
 
 
 @style.with_style

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from analysis.fidelity.far_links.cases import DATA, KIB, read
 from analysis.fidelity.far_links.predict import Prediction, predictions, write
-from simdist.errors import SimdistError
+from simdist._src.base.errors import SimdistError
 
 #: Target median time error per group, for payloads of at least ``LARGE`` bytes.
 MEDIAN, LARGE = 0.05, 256 * KIB

@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 
 from analysis.fidelity.far_links.cases import KIB
 from analysis.fidelity.far_links.predict import Prediction
-from simdist.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
+from simdist._src.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2

@@ -23,14 +23,14 @@ from analysis.fidelity.real_links.predict import (
     meets_acknowledgements,
     message_overhead,
 )
-from simdist.communication.algorithms import Plan, collectives_named
-from simdist.communication.algorithms.base import Rounds
-from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, WaveOps
-from simdist.network.builtin_topologies.star import Star
-from simdist.network.network import Network
-from simdist.timing.collectives.selection import AlgorithmSelector
-from simdist.timing.compute.roofline import ComputeModel
-from simdist.timing.event.clock import EventClock
+from simdist._src.clock.communication.algorithms import Plan, collectives_named
+from simdist._src.clock.communication.algorithms.base import Rounds
+from simdist._src.clock.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, WaveOps
+from simdist._src.clock.network.builtin_topologies.star import Star
+from simdist._src.clock.network.network import Network
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
+from simdist._src.clock.timing.compute.roofline import ComputeModel
+from simdist._src.clock.timing.event.clock import EventClock
 
 #: Processing time of the delaying switch in seconds, as measured by ping.
 SWITCH = 0.0003

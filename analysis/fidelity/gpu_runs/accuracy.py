@@ -8,13 +8,13 @@ from typing import Any
 import pandas as pd
 
 from analysis.fidelity.gpu_runs.tables import GIB, SERVER_GPUS, build_scenario, describe_software
+from simdist._src.extras.planner.core import RunEstimate, SimulatorCache, plan
+from simdist._src.extras.planner.measured_speed import calibrate_plan
+from simdist._src.extras.planner.memory import SAFETY_MARGIN
+from simdist._src.extras.planner.memory_fit import has_room
+from simdist._src.extras.planner.step_range import count_critical_seconds
+from simdist._src.runs.measured_step import MeasuredStep
 from simdist.errors import InputError
-from simdist.planner.core import RunEstimate, SimulatorCache, plan
-from simdist.planner.measured_speed import calibrate_plan
-from simdist.planner.memory import SAFETY_MARGIN
-from simdist.planner.memory_fit import has_room
-from simdist.planner.step_range import count_critical_seconds
-from simdist.runs.measured_step import MeasuredStep
 
 DEFAULTS = "Defaults"
 NAMED = "Software named"

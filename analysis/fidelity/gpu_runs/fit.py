@@ -1,4 +1,4 @@
-"""Fit the constants of :mod:`simdist.timing.compute.operator_model` to measured runs.
+"""Fit the constants of :mod:`simdist._src.clock.timing.compute.operator_model` to measured runs.
 
 Each run is planned with the current constants. Its step time is then taken to be linear in the seconds of its passes,
 so repeat the fit with the printed constants until they no longer change.
@@ -19,14 +19,9 @@ from scipy.optimize import least_squares
 from analysis.fidelity.gpu_runs.tables import SERVER_GPUS, build_scenario, describe_software
 from analysis.fidelity.published_runs.pricing import published_seconds
 from analysis.fidelity.published_runs.rows import tables
-from simdist.communication.descriptors import ComputeOp
-from simdist.errors import InputError
-from simdist.planner.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.replay.repeated_waves import count_waves
-from simdist.runs.timing_builders import build_compute
-from simdist.scenario.overrides import override
-from simdist.timing.compute.device_specs import devices
-from simdist.timing.compute.operator_model import (
+from simdist._src.clock.communication.descriptors import ComputeOp
+from simdist._src.clock.timing.compute.device_specs import devices
+from simdist._src.clock.timing.compute.operator_model import (
     ATTENTION_KERNELS,
     EAGER_HOST_SECONDS,
     EXPOSED_TRAFFIC,
@@ -35,6 +30,11 @@ from simdist.timing.compute.operator_model import (
     OperatorModel,
     Software,
 )
+from simdist._src.extras.planner.core import RunEstimate, SimulatorCache, plan
+from simdist._src.runs.replay.repeated_waves import count_waves
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.timing_builders import build_compute
+from simdist.errors import InputError
 
 Constants: TypeAlias = Mapping[tuple[str, str], float]
 

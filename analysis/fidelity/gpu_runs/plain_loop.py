@@ -11,7 +11,7 @@ import pandas as pd
 
 from analysis.fidelity.gpu_runs.tables import build_scenario, describe_software
 from analysis.fidelity.published.__main__ import format_table
-from simdist.planner.core import plan
+from simdist._src.extras.planner.core import plan
 
 RUNS = Path(__file__).with_suffix(".csv")
 

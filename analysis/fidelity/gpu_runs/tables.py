@@ -8,8 +8,8 @@ from typing import Any
 
 import pandas as pd
 
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.scenario import Scenario
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.runs.scenario import Scenario
 
 GIB = 2**30
 SERVER_GPUS = 8

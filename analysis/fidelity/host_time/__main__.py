@@ -16,7 +16,7 @@ import pandas as pd
 
 from analysis.fidelity.real_links.links import Hosts
 from analysis.fidelity.sharded_jobs.measure import MTU, ON_HOST
-from simdist.files.yaml_io import parse_yaml
+from simdist._src.base.files.yaml_io import parse_yaml
 
 STEPS = Path(__file__).with_name("steps.csv")
 SCENARIO = Path(__file__).parents[3] / "scenarios" / "two_ranks.py"

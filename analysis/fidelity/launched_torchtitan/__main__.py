@@ -13,10 +13,10 @@ from typing import Any
 import simdist
 from analysis.fidelity.published_runs.pricing import GIB
 from analysis.fidelity.published_runs.rows import Run, tables
-from simdist.runs.measured_step import calibrate
-from simdist.runs.retime.inputs import read_timing_config
-from simdist.runs.retime.replay import load_recorded_run
-from simdist.scenario.overrides import override
+from simdist._src.runs.measured_step import calibrate
+from simdist._src.runs.retime.inputs import read_timing_config
+from simdist._src.runs.retime.replay import load_recorded_run
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 ROWS = {

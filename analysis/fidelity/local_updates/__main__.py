@@ -17,10 +17,10 @@ from analysis.fidelity.published.__main__ import format_table
 from analysis.fidelity.published_runs.__main__ import summary
 from analysis.fidelity.published_runs.pricing import fit
 from analysis.fidelity.published_runs.rows import tables
-from simdist.planner.core import plan
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario.loading import override
-from simdist.timing.lockstep_clock import LockstepClock
+from simdist._src.clock.timing.lockstep_clock import LockstepClock
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario.loading import override
+from simdist._src.runs.timing_builders import build_step_simulator
 
 ERRORS = MEASURED.with_name("errors.csv")
 #: A round of two steps has both kinds of step, whose durations do not depend on the length of the round.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from analysis.fidelity.nccl_tests.predict import Prediction, predictions, profile, why_not
 from analysis.fidelity.nccl_tests.published import BUS_FACTOR, DATA, read
-from simdist.errors import SimdistError
+from simdist._src.base.errors import SimdistError
 
 MIB = 2**20
 #: Size threshold, and the target median absolute errors above and below it.

@@ -17,9 +17,9 @@ import numpy as np
 
 from analysis.fidelity.nccl_tests.predict import NVLINK, OPERATIONS, PCIE, machine, predicted, why_not
 from analysis.fidelity.nccl_tests.published import Table, read
-from simdist.communication.algorithms import collectives_named
+from simdist._src.clock.communication.algorithms import collectives_named
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
 from simdist.network import RailOptimised
-from simdist.timing.collectives.selection import AlgorithmSelector
 
 SERVERS = (1, 2, 4, 8, 16, 32)
 SIZES = tuple(2**power for power in range(16, 33))

@@ -17,11 +17,11 @@ from pathlib import Path
 import simdist
 from analysis.fidelity.nccl_tests.predict import OPERATIONS, Prediction, predictions
 from analysis.fidelity.nccl_tests.published import BUS_FACTOR, Row, Table, read
-from simdist.communication.algorithms import collectives_named
-from simdist.scenario import Conditions
-from simdist.scenario.network_file import read_network_file
-from simdist.scenario.overrides import override
-from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist._src.clock.communication.algorithms import collectives_named
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
+from simdist._src.runs.scenario import Conditions
+from simdist._src.runs.scenario.network_file import read_network_file
+from simdist._src.runs.scenario.overrides import override
 
 MIB = 2**20
 #: Target for the median absolute error, on all rows and on those below 64 MiB.

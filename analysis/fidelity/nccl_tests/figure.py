@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from analysis.fidelity.nccl_tests.predict import Prediction
-from simdist.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
+from simdist._src.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors (in percent) are clipped to the edge of the plot.
 EDGE = 90

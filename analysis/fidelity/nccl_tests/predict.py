@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from analysis.fidelity.nccl_tests.published import BUS_FACTOR, Row, Table
-from simdist.communication.algorithms import collectives_named
+from simdist._src.clock.communication.algorithms import collectives_named
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
 from simdist.network import RailOptimised
-from simdist.timing.collectives.selection import AlgorithmSelector
 
 #: GB/s of a GPU's NVLink, each direction: NCCL's own figures (v2.30.7, src/graph/topo.h, times the links of the GPU)
 NVLINK = {"V100": 6 * 20.0, "A100": 12 * 20.0, "H100": 18 * 20.6, "H200": 18 * 20.6, "B200": 18 * 40.1}

@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from simdist._src.base.files.yaml_io import parse_yaml
 from simdist.errors import InputError
-from simdist.files.yaml_io import parse_yaml
 
 DATA = Path(__file__).parent / "data"
 

@@ -20,9 +20,9 @@ from analysis.fidelity.overlap.cases import BATCH, HOSTS, METHODS, MTU, PROFILED
 from analysis.fidelity.overlap.measure import HERE, STEPS_FILE, measure
 from analysis.fidelity.real_links.predict import FRAME_BYTES, HEADER_BYTES
 from analysis.fidelity.training import predict as training
-from simdist.errors import InputError, RunError
-from simdist.files.yaml_io import dump_yaml
-from simdist.scenario.overrides import override
+from simdist._src.base.errors import InputError, RunError
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.runs.scenario.overrides import override
 
 ERRORS_FILE = HERE / "errors.csv"
 _KEYS = ["method", "buckets", "rate", "delay"]

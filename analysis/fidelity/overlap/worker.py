@@ -20,8 +20,8 @@ from torch.nn.parallel import DistributedDataParallel
 from analysis.fidelity.overlap.cases import BATCH, BUCKETS, METHODS, ROLES
 from analysis.fidelity.real_links.links import own_tx_bytes
 from analysis.fidelity.training.model import ByteGPT, loss, make_data
+from simdist._src.training.optimizers.config import OPTIMIZER
 from simdist.optim import RuleOptimizer
-from simdist.optimizers.config import OPTIMIZER
 
 #: The overlap starts in the second step, and DDP rebuilds its buckets there.
 WARMUP = 3

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from analysis.fidelity.real_links.links import FRAME_BYTES, Hosts
-from simdist.communication.algorithms import collectives_named
-from simdist.network.builtin_topologies.star import Star
-from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist._src.clock.communication.algorithms import collectives_named
+from simdist._src.clock.network.builtin_topologies.star import Star
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
 
 HERE = Path(__file__).parent
 MEASURED = HERE / "measured.csv"

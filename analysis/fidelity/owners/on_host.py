@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 
 from analysis.fidelity.real_links.links import own_tx_bytes
-from simdist.optim.collectives import AxisGroups, run_program
+from simdist._src.extras.real_jobs.collectives import AxisGroups, run_program
+from simdist._src.worker.program.transfer_labels import OWNER_OPS, Label, Owners
 from simdist.program import Axis
-from simdist.program.transfer_labels import OWNER_OPS, Label, Owners
 
 REPEATS = 5
 

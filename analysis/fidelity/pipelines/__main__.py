@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from analysis.fidelity.published.__main__ import format_table
-from simdist.planner.core import plan
-from simdist.scenario import Scenario
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.scenario import Scenario
 
 ERRORS = Path(__file__).with_name("errors.csv")
 STAGES, SEQUENCES, CONTEXT = 8, 512, 1024

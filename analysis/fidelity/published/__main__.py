@@ -18,13 +18,13 @@ import torch
 
 from analysis.fidelity.published.matrix import SIDE
 from analysis.fidelity.published.pricing import codec_seconds, compression_seconds, matrix_seconds, top_k_seconds
-from simdist.aggregation import compressions
-from simdist.codecs import codec_named, codecs
-from simdist.errors import SimdistError
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.files.yaml_io import parse_yaml
-from simdist.settings.units import parse_time
-from simdist.timing.compute.settings import ComputeSettings
+from simdist._src.base.errors import SimdistError
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.base.settings.units import parse_time
+from simdist._src.clock.timing.compute.settings import ComputeSettings
+from simdist._src.training.aggregation import compressions
+from simdist._src.worker.codecs import codec_named, codecs
 
 HERE = Path(__file__).parent
 SIZES = {"1 M": 10**6, "16 M": 16 * 10**6, "256 M": 256 * 10**6}

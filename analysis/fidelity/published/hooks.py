@@ -21,7 +21,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 from analysis.fidelity.published.matrix import SIDE, Matrix
 from analysis.fidelity.published.pricing import codec_seconds, compression_seconds, matrix_seconds
-from simdist.timing.compute.settings import ComputeSettings
+from simdist._src.clock.timing.compute.settings import ComputeSettings
 
 REPEATS = 15
 RANKS = (1, 4, 32)

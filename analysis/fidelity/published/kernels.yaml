@@ -1,6 +1,6 @@
 # Published times of the kernels behind encoding, decoding and orthogonalization. Rows with `fitted: true` set a rate or
 # launch count; the others are held out. A `codec` row encodes `numbers` elements of `dtype`. A `matrix` row names a
-# function of simdist.linalg.costs and its arguments. Any other row selects the largest of `numbers` elements.
+# function of simdist._src.worker.linalg.costs and its arguments. Any other row selects the largest of `numbers` elements.
 
 - what: float8, blocks of 128 (Triton)
   source: &ao "pytorch/ao, benchmarks/prototype/blockwise_fp8_training/README.md at 55c56d0, act_quant_lhs"

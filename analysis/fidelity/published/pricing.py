@@ -8,16 +8,16 @@ from typing import Any
 
 import torch
 
-from simdist.codecs import Messages, VariableLengthCodec, codec_named, decoding, encoding, payload_bytes
-from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import to_matmul_dtype
-from simdist.counting.counter import WorkCounter
-from simdist.engines.codec_costs import coding_op
-from simdist.linalg import costs
-from simdist.planner.core import plan
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.timing.compute.roofline import ComputeModel
-from simdist.timing.compute.settings import ComputeSettings
+from simdist._src.base.compute_types import to_matmul_dtype
+from simdist._src.clock.communication.descriptors import ComputeOp
+from simdist._src.clock.timing.compute.roofline import ComputeModel
+from simdist._src.clock.timing.compute.settings import ComputeSettings
+from simdist._src.engines.codec_costs import coding_op
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.worker.codecs import Messages, VariableLengthCodec, codec_named, decoding, encoding, payload_bytes
+from simdist._src.worker.counting.counter import WorkCounter
+from simdist._src.worker.linalg import costs
 
 
 def model(compute: ComputeSettings) -> ComputeModel:
@@ -58,7 +58,7 @@ def top_k_seconds(numbers: int, dtype: torch.dtype, compute: ComputeSettings) ->
 
 
 def matrix_seconds(name: str, sizes: list[int], dtype: torch.dtype, compute: ComputeSettings) -> float:
-    """Return the estimated seconds of the operation that ``simdist.linalg.costs.<name>_cost`` describes."""
+    """Return the estimated seconds of the operation that ``simdist._src.worker.linalg.costs.<name>_cost`` describes."""
     cost: costs.Cost = getattr(costs, f"{name}_cost")(*sizes)
     op = ComputeOp(
         cost.flops, cost.numbers * dtype.itemsize, "", "", name, cost.work, to_matmul_dtype(dtype), cost.kernels

@@ -16,8 +16,8 @@ from analysis.fidelity.published_runs.figure import errors
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced, order, price
 from analysis.fidelity.published_runs.ranges import HEAVY, tabulate_coverage, tabulate_margins, write_steps
 from analysis.fidelity.published_runs.rows import HERE, Table, tables
-from simdist.errors import SimdistError
-from simdist.reports.figures.style import save_figure
+from simdist._src.base.errors import SimdistError
+from simdist._src.reports.figures.style import save_figure
 
 Found = Sequence[tuple[Table, Sequence[Priced]]]
 SUBSETS: Mapping[str, Callable[[Priced], bool]] = {

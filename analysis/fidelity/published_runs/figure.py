@@ -9,7 +9,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from analysis.fidelity.published_runs.pricing import GUESSES, Priced
 from analysis.fidelity.published_runs.ranges import HEAVY
-from simdist.reports.figures.style import LINE_STYLES, add_line_legend, new_figure, with_style
+from simdist._src.reports.figures.style import LINE_STYLES, add_line_legend, new_figure, with_style
 
 STYLES = dict(zip((GUESSES[0], GUESSES[2], GUESSES[1]), LINE_STYLES, strict=False))
 

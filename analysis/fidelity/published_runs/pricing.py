@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.ranges import Step
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.planner.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.measured_step import calibrate
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario.loading import override
-from simdist.timing.lockstep_clock import LockstepClock, StepTimes
+from simdist._src.clock.timing.lockstep_clock import LockstepClock, StepTimes
+from simdist._src.extras.planner.core import RunEstimate, SimulatorCache, plan
+from simdist._src.runs.measured_step import calibrate
+from simdist._src.runs.scenario.loading import override
+from simdist._src.runs.timing_builders import build_step_simulator
 
 GIB = 2**30
 #: Iterations of the MFU fit. Few are needed, because step time is almost inversely proportional to MFU.

@@ -10,7 +10,7 @@ from statistics import median, quantiles
 from typing import NamedTuple
 
 from analysis.fidelity.published_runs.rows import HERE
-from simdist.planner.step_range import HIGH, LOW, Margin
+from simdist._src.extras.planner.step_range import HIGH, LOW, Margin
 
 STEPS = HERE / "steps.csv"
 #: A run tests the network model if exposed and hidden communication together exceed this fraction of its planned step.

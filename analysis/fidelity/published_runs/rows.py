@@ -7,9 +7,9 @@ from datetime import date
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.files.yaml_io import parse_yaml
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.scenario import Scenario
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.runs.scenario import Scenario
 
 HERE = Path(__file__).parent
 

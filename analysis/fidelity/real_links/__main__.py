@@ -17,7 +17,7 @@ from pathlib import Path
 
 from analysis.fidelity.real_links.cases import DATA, MEMBERS, OPS, PAYLOADS, RATES, read
 from analysis.fidelity.real_links.predict import CALIBRATION, Prediction, predictions
-from simdist.errors import SimdistError
+from simdist._src.base.errors import SimdistError
 
 #: Targets for the median time error, worst time error and byte error, for payloads of at least ``LARGE`` bytes.
 MEDIAN, WORST, BYTES, LARGE = 0.03, 0.10, 0.015, 256 * 1024

@@ -25,7 +25,7 @@ class Case(NamedTuple):
     """One collective of gloo over hosts with equal links.
 
     Attributes:
-        op: the operation, as :class:`simdist.communication.descriptors.CollectiveOp` names it, or ``send``.
+        op: the operation, as :class:`simdist._src.clock.communication.descriptors.CollectiveOp` names it, or ``send``.
         members: number of hosts.
         payload_bytes: the full message: the gathered tensor of an all-gather, the whole unreduced buffer of a
             reduction, the broadcast or sent tensor. A multiple of 4 bytes times members.

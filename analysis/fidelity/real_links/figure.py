@@ -12,7 +12,7 @@ from matplotlib.lines import Line2D
 
 from analysis.fidelity.real_links.cases import MEMBERS, OPS, PAYLOADS, RATES
 from analysis.fidelity.real_links.predict import Prediction
-from simdist.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
+from simdist._src.reports.figures.style import DPI, GRAY, WIDTH, save_figure, with_style
 
 #: Larger errors are clipped to the edge of the plot.
 EDGE = 0.2

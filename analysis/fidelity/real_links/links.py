@@ -27,7 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
 
-from simdist.errors import InputError, RunError
+from simdist._src.base.errors import InputError, RunError
 
 #: Interface name inside each host's namespace.
 INTERFACE = "eth0"

@@ -19,14 +19,14 @@ from typing import NamedTuple
 import numpy as np
 
 from analysis.fidelity.real_links.cases import Case, Measurement
-from simdist.communication.algorithms import GroupShape, collectives_named
-from simdist.communication.algorithms.base import Plan, Round, Rounds
+from simdist._src.clock.communication.algorithms import GroupShape, collectives_named
+from simdist._src.clock.communication.algorithms.base import Plan, Round, Rounds
+from simdist._src.clock.network.builtin_topologies.star import Star
+from simdist._src.clock.network.flow_simulator import drain
+from simdist._src.clock.timing.collectives.durations import CollectiveTimer
+from simdist._src.clock.timing.collectives.segments import split_round
+from simdist._src.clock.timing.collectives.selection import AlgorithmSelector
 from simdist.errors import InputError
-from simdist.network.builtin_topologies.star import Star
-from simdist.network.flow_simulator import drain
-from simdist.timing.collectives.durations import CollectiveTimer
-from simdist.timing.collectives.segments import split_round
-from simdist.timing.collectives.selection import AlgorithmSelector
 
 #: Ethernet overhead as Linux counts it, TCP/IP header size and packet size, in bytes.
 FRAME_BYTES, HEADER_BYTES, MTU = 14, 52, 1500

@@ -9,7 +9,7 @@ from pathlib import Path
 from analysis.fidelity.sharded_jobs.cases import CASES
 from analysis.fidelity.sharded_jobs.compare import read_steps, render_results
 from analysis.fidelity.sharded_jobs.measure import measure_cases
-from simdist.errors import SimdistError
+from simdist._src.base.errors import SimdistError
 
 HERE = Path(__file__).parent
 PAGE = HERE / "README.md"

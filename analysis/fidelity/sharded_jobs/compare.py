@@ -12,8 +12,8 @@ import pandas as pd
 
 from analysis.fidelity.crossover.compare import find_crossovers
 from analysis.fidelity.sharded_jobs.cases import CASES, CROSSOVER_ERROR, MEDIAN_ERROR, METHODS, Case
-from simdist.files.yaml_io import parse_yaml
-from simdist.settings.units import parse_rate
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.base.settings.units import parse_rate
 
 PREDICTORS = ("simdist", "formula")
 

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Protocol
 
 from analysis.fidelity.real_links.links import Hosts
-from simdist.measurement.result_file import edit_result
+from simdist._src.extras.measurement.result_file import edit_result
 
 #: Jumbo frames, because the ranks have no core to spare for the test bed's packets.
 MTU = 9000

@@ -2,7 +2,7 @@
 
 import sys
 
-from simdist.commands.cli import app
+from simdist._src.frontend.commands.cli import app
 
 if __name__ == "__main__":
     if status := app(standalone_mode=False):

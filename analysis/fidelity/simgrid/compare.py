@@ -1,9 +1,9 @@
 """Run the same random flows through simdist and SimGrid and compare their durations.
 
 SimGrid uses its plain fluid model: CM02 without correction factors, TCP window limit or acknowledgment traffic. Routes
-and capacities come from :class:`simdist.network.Network`. SimGrid applies latency before a transfer and shares links in
-inverse proportion to latency, whereas simdist applies it afterward and shares equally. The models therefore coincide
-when all routes have the same latency.
+and capacities come from :class:`simdist._src.clock.network.Network`. SimGrid applies latency before a transfer and
+shares links in inverse proportion to latency, whereas simdist applies it afterward and shares equally. The models
+therefore coincide when all routes have the same latency.
 
 The comparison uses ``network/optim: Full``, because the default ``Lazy`` is inexact with nonzero latency.
 """
@@ -20,8 +20,11 @@ from typing import TypedDict
 
 import numpy as np
 
-from simdist.network import FatTree, FlowSimulator, Network, Star, Topology, TwoLevel
-from simdist.network.array_types import Floats
+from simdist._src.clock.network import FlowSimulator, Network, Topology
+from simdist._src.clock.network.array_types import Floats
+from simdist._src.clock.network.builtin_topologies.fat_tree import FatTree
+from simdist._src.clock.network.builtin_topologies.star import Star
+from simdist._src.clock.network.builtin_topologies.two_level import TwoLevel
 
 ORACLE = Path(__file__).with_name("oracle.py")
 #: the Python that Debian's python3-simgrid is installed for

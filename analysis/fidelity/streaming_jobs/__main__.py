@@ -8,7 +8,7 @@ from statistics import median
 
 from analysis.fidelity.sharded_jobs.measure import measure_cases
 from analysis.fidelity.streaming_jobs.cases import CASES, MEDIAN_ERROR
-from simdist.files.yaml_io import parse_yaml
+from simdist._src.base.files.yaml_io import parse_yaml
 
 HERE = Path(__file__).parent
 PAGE = HERE / "README.md"

@@ -16,12 +16,12 @@ import torch.distributed as dist
 from analysis.fidelity.real_links.links import Hosts
 from analysis.fidelity.sharded_jobs.measure import MTU
 from analysis.fidelity.streaming_jobs.cases import DELAYS, RATES_MBIT, Case, sweep
-from simdist.machine.limits import count_cores
-from simdist.measurement import ranks
-from simdist.measurement.methods import Window, prepare_scenario
-from simdist.measurement.trainer import Trainer
-from simdist.optim.ordered_runs import wait_for_issuing
-from simdist.scenario.overrides import override
+from simdist._src.base.machine.limits import count_cores
+from simdist._src.extras.measurement import ranks
+from simdist._src.extras.measurement.methods import Window, prepare_scenario
+from simdist._src.extras.measurement.trainer import Trainer
+from simdist._src.extras.real_jobs.ordered_runs import wait_for_issuing
+from simdist._src.runs.scenario.overrides import override
 
 RANKS = 3
 #: One rank's slice of the larger fragment.

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from analysis.fidelity.published_runs.pricing import GIB, published_seconds
 from analysis.fidelity.published_runs.rows import Run, Table, table_of
-from simdist.files.yaml_io import parse_yaml
-from simdist.planner.core import plan
-from simdist.runs.measured_step import calibrate
-from simdist.scenario import Scenario
-from simdist.scenario.loading import override
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.planner.core import plan
+from simdist._src.runs.measured_step import calibrate
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.loading import override
 
 HERE = Path(__file__).parent
 

@@ -14,10 +14,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.errors import SimdistError
-from simdist.files.yaml_io import parse_yaml
-from simdist.planner.core import RunEstimate, plan
-from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist._src.base.errors import SimdistError
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.planner.core import RunEstimate, plan
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
 
 HERE = Path(__file__).parent
 #: MosaicML's models (MPT) are GPT-2 in other sizes, without learned positions

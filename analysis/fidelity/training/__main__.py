@@ -18,7 +18,7 @@ from analysis.fidelity.training.judging import HEADINGS, cells, judge, text_tabl
 from analysis.fidelity.training.launched import predict_launched
 from analysis.fidelity.training.measure import measure, read_cases
 from analysis.fidelity.training.predict import Prediction, predict
-from simdist.errors import InputError, RunError
+from simdist._src.base.errors import InputError, RunError
 
 HERE = Path(__file__).parent
 

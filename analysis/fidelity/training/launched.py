@@ -17,7 +17,7 @@ from pathlib import Path
 import simdist
 from analysis.fidelity.training.measure import HERE, STEPS, WARMUP, Measured, profile_file
 from analysis.fidelity.training.predict import Prediction, count_frame_bytes, network
-from simdist.errors import RunError
+from simdist._src.base.errors import RunError
 
 #: Stands in for the ``tc`` command, with which the script reads the byte counter of a link that exists only on the test
 #: bed. The predicted bytes come from the ledger.

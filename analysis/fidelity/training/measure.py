@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from analysis.fidelity.real_links.links import Hosts
-from simdist.errors import RunError
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.errors import RunError
+from simdist._src.base.files.yaml_io import dump_yaml
 
 HERE = Path(__file__).parent
 STEPS_FILE = HERE / "data" / "steps.csv"

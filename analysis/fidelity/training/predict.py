@@ -18,12 +18,12 @@ from analysis.fidelity.real_links.predict import FRAME_BYTES, HEADER_BYTES, MTU,
 from analysis.fidelity.training.measure import MEMBERS, Measured, profile_file
 from analysis.fidelity.training.methods import LR, ONE_BUCKET, RANK, START
 from analysis.fidelity.training.model import BATCH
-from simdist.communication.descriptors import StepOps
-from simdist.communication.ledger import Ledger
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.scenario import Scenario
-from simdist.workloads.workload import Task
+from simdist._src.clock.communication.descriptors import StepOps
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.models.workload import Task
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.timing_builders import build_step_simulator
 
 MODEL = Path(__file__).with_name("model.py")
 

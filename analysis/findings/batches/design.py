@@ -9,7 +9,7 @@ from typing import Any
 
 from analysis.findings.ladder import design as ladder
 from simdist import StudySettings, TuningSettings
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 WIDTH = 40
 STEPS = 1080

@@ -11,7 +11,7 @@ from pathlib import Path
 import pandas as pd
 
 from analysis.findings.batches import design
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
 
 HERE = Path(__file__).parent
 #: The mean difference that a lead must exceed, in nats per byte.

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from analysis.findings.batches import design
 from analysis.findings.ladder.train import train_ladder, train_seeds, tune_method
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
 
 HERE = Path(__file__).parent
 

@@ -15,8 +15,8 @@ from analysis.findings.ladder.train import tune_method
 from scenarios import bandwidth_vs_convergence as demo
 from scenarios.optimizers_study import around, grids
 from simdist import StudySettings, TuningSettings
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 #: The rates start at those that were tuned for a model of width 96.
 _GRIDS = {

@@ -19,7 +19,7 @@ import pandas as pd
 
 import simdist
 from analysis.findings.encodings import design
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 TRIALS = Path(__file__).with_name("trials.csv")
 _TUNING = {

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from scenarios import encoded_optimizers
 from simdist import Scenario
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 #: The bits of bfloat16, which ``wire`` applies unless a method has a codec.
 PLAIN_BITS = 16

@@ -7,7 +7,7 @@ from typing import Any
 from scenarios import fsdp_optimizers as script
 from scenarios.encoded_optimizers import CODECS
 from simdist import StudySettings, TuningSettings
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 OWNER_MUON = "Muon (all-to-all)"
 GATHER_MUON = "Muon (all-gather)"

@@ -11,8 +11,8 @@ from matplotlib.figure import Figure
 
 from analysis.findings.fsdp import design
 from analysis.findings.fsdp.train import HERE
-from simdist.reports.compare.loss_metrics import value_at_targets
-from simdist.reports.figures import style
+from simdist._src.reports.compare.loss_metrics import value_at_targets
+from simdist._src.reports.figures import style
 
 #: The styles that AdamW, Muon, Dion and Orth-Dion have in every figure go to their default forms.
 _STYLES = style.line_styles([*design.METHODS], (0, 1, 5, 2, 9, 3, 8))

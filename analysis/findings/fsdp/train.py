@@ -22,8 +22,8 @@ import simdist
 from analysis.findings.fsdp import design
 from analysis.findings.ladder.train import read_rows, tune_method
 from simdist import Scenario
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 

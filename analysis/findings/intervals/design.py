@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from analysis.findings.recipes import design as recipes
 from simdist import Scenario, StudySettings, TuningSettings
-from simdist.scenario.overrides import override
+from simdist._src.runs.scenario.overrides import override
 
 #: Micro-batches of 1,024 tokens between synchronizations. The first is tuned first, and the others start from it.
 INTERVALS = (12, 4, 36)

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from analysis.findings.intervals import design
 from analysis.findings.intervals.outcomes import list_targets
 from analysis.findings.recipes.outcomes import ALONE, StudyResults, interpolate_times, summarize_endings
-from simdist.reports.figures import style
+from simdist._src.reports.figures import style
 
 #: The budget whose target the recipe study's figure shows too.
 _TARGET_STEPS = 720

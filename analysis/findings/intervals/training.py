@@ -16,7 +16,7 @@ import pandas as pd
 import simdist
 from analysis.findings.collect import tuning
 from analysis.findings.intervals import design
-from simdist.runs.sweep.naming import LABEL, folder_name
+from simdist._src.runs.sweep.naming import LABEL, folder_name
 
 
 def read_tuned_values(results: Path) -> dict[str, dict[str, float]]:

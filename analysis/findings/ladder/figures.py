@@ -20,19 +20,19 @@ import simdist
 from analysis.findings.ladder import design
 from analysis.findings.ladder.outcomes import HERE, measure_multipliers
 from simdist import Scenario, StudySettings
-from simdist.planner.model_replacement import build_plan_points
-from simdist.planner.real_size import add_larger_batch, compare_plans
-from simdist.reports.compare.multiplier import MethodKind, TokenMultiplier
-from simdist.reports.compare.real_size import RealSizeComparison
-from simdist.reports.compare.rung_multipliers import RungMultipliers, select_smallest
-from simdist.reports.compare.rungs import SIZE, Rung
-from simdist.reports.figures.ladder import LADDER_FIGURE, plot_multipliers
-from simdist.reports.figures.real_size import plot_real_size
-from simdist.reports.figures.style import line_styles, save_figure
-from simdist.runs.sites import SiteLayout
-from simdist.scenario.overrides import override
-from simdist.studies.real_size import carry_settings
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.planner.model_replacement import build_plan_points
+from simdist._src.extras.planner.real_size import add_larger_batch, compare_plans
+from simdist._src.extras.studies.real_size import carry_settings
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.reports.compare.multiplier import MethodKind, TokenMultiplier
+from simdist._src.reports.compare.real_size import RealSizeComparison
+from simdist._src.reports.compare.rung_multipliers import RungMultipliers, select_smallest
+from simdist._src.reports.compare.rungs import SIZE, Rung
+from simdist._src.reports.figures.ladder import LADDER_FIGURE, plot_multipliers
+from simdist._src.reports.figures.real_size import plot_real_size
+from simdist._src.reports.figures.style import line_styles, save_figure
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.sites import SiteLayout
 
 MODELS = ("llama3.2-1b", "llama3-8b")
 LATENCIES = ("1ms", "30ms")

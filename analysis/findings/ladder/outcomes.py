@@ -15,10 +15,10 @@ import pandas as pd
 
 from analysis.findings.ladder import design
 from simdist import StudySettings
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.compare.loss_metrics import value_at_targets
-from simdist.reports.compare.multiplier import TokenMultiplier
-from simdist.studies.rungs import expand_rungs
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.reports.compare.loss_metrics import value_at_targets
+from simdist._src.reports.compare.multiplier import TokenMultiplier
 
 HERE = Path(__file__).parent
 

@@ -26,10 +26,10 @@ from typing import Any
 import simdist
 from analysis.findings.ladder import design
 from simdist import Scenario, StudySettings
-from simdist.errors import Diverged
-from simdist.studies.rungs import RungStudy, expand_rungs, find_previous_rung
-from simdist.studies.search import RunLosses, SearchResult
-from simdist.studies.tuning import build_candidates
+from simdist._src.base.errors import Diverged
+from simdist._src.extras.studies.rungs import RungStudy, expand_rungs, find_previous_rung
+from simdist._src.extras.studies.search import RunLosses, SearchResult
+from simdist._src.extras.studies.tuning import build_candidates
 
 HERE = Path(__file__).parent
 

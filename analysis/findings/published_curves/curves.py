@@ -17,9 +17,9 @@ import numpy as np
 import simdist
 from analysis.findings.ladder.train import append_rows, read_rows
 from simdist import Scenario
-from simdist.reports.compare.loss_metrics import value_at_targets
-from simdist.scenario.overrides import override
-from simdist.storage.schemas import Column
+from simdist._src.reports.compare.loss_metrics import value_at_targets
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.storage.schemas import Column
 
 
 @dataclass(frozen=True)

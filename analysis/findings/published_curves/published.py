@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from analysis.findings.published_curves.curves import Curve
-from simdist.files.formats.markdown import format_markdown_table
+from simdist._src.base.files.formats.markdown import format_markdown_table
 
 
 class RankFigures(NamedTuple):

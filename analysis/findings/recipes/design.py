@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from scenarios import orth_dion_ranks
 from simdist import StudySettings, TuningSettings
-from simdist.scenario.overrides import override
-from simdist.studies.loading import apply_quick_overrides
+from simdist._src.extras.studies.loading import apply_quick_overrides
+from simdist._src.runs.scenario.overrides import override
 
 STEPS = 1440
 TRIALS_PER_KEY = 4

@@ -17,7 +17,7 @@ from analysis.findings.recipes.outcomes import (
     select_target,
     summarize_endings,
 )
-from simdist.reports.figures import style
+from simdist._src.reports.figures import style
 
 _BEST = style.LineStyle("#D55E00", "-", "o")
 _RECIPE_COLOR = "#888888"

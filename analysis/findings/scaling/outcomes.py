@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from simdist.reports.compare.loss_metrics import find_crossings
+from simdist._src.reports.compare.loss_metrics import find_crossings
 
 HERE = Path(__file__).parent
 SUBJECT = "Orth-Dion"

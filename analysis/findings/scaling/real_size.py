@@ -17,12 +17,12 @@ from analysis.findings.scaling import design
 from analysis.findings.scaling.train import HERE, append_rows
 from scenarios import scaling as script
 from simdist import Scenario
-from simdist.planner.model_replacement import build_plan_points
-from simdist.planner.model_scenarios import vary_scenario
-from simdist.planner.retiming import retime_step
-from simdist.runs.sites import SiteLayout
-from simdist.scenario.overrides import override
-from simdist.studies.real_size import carry_settings
+from simdist._src.extras.planner.model_replacement import build_plan_points
+from simdist._src.extras.planner.model_scenarios import vary_scenario
+from simdist._src.extras.planner.retiming import retime_step
+from simdist._src.extras.studies.real_size import carry_settings
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.sites import SiteLayout
 
 MODEL = "llama3-8b"
 #: One server per site.

@@ -23,8 +23,8 @@ from analysis.findings.fsdp.train import measure_losses
 from analysis.findings.ladder.train import read_rows, tune_method
 from analysis.findings.scaling import design
 from simdist import Scenario
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 

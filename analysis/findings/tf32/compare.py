@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import simdist.optim
-from simdist.program.meta_shape_cache import EagerDispatchMode
+from simdist._src.worker.program.meta_shape_cache import EagerDispatchMode
 
 
 class Size(NamedTuple):

@@ -20,9 +20,9 @@ import simdist
 from analysis.findings.collect import tuning
 from scenarios import token_budget_study
 from simdist import StudySettings
-from simdist.runs.sweep.naming import LABEL, folder_name
-from simdist.storage.run_reader import Run
-from simdist.studies.loading import apply_quick_overrides
+from simdist._src.extras.studies.loading import apply_quick_overrides
+from simdist._src.runs.storage.run_reader import Run
+from simdist._src.runs.sweep.naming import LABEL, folder_name
 
 HERE = Path(__file__).parent
 

@@ -16,7 +16,7 @@ from analysis.findings.token_budgets.tables import (
     interpolate_times,
     read_losses,
 )
-from simdist.reports.figures import style
+from simdist._src.reports.figures import style
 
 
 @style.with_style

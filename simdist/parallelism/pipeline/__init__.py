@@ -1,1 +1,5 @@
-"""Pipeline parallelism: splitting a model into stages, and the passes and messages of one stage."""
+"""Pipeline parallelism."""
+
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

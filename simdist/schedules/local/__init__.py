@@ -1,1 +1,5 @@
-"""Local-update schedules, in which replicas train independently between synchronizations."""
+"""Local-update schedules."""
+
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

@@ -1,1 +1,5 @@
-"""Training data: text corpora, token files and user datasets."""
+"""Training data."""
+
+from simdist._src.base.settings.registry import export_lazily
+
+export_lazily(__name__)

@@ -10,20 +10,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.codecs import codec_named
-from simdist.engines.codec_selection import WireCodecs
-from simdist.engines.cohort import chunk_sizes
-from simdist.engines.cohort.chunk_sizes import ChunkSizer
-from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
-from simdist.engines.cohort.stacked import make_cohort_worker
-from simdist.engines.engine import LocalEngine
-from simdist.engines.inline import inline_worker
-from simdist.engines.payload_encoding import RequestCodec
+from simdist._src.engines.codec_selection import WireCodecs
+from simdist._src.engines.cohort import chunk_sizes
+from simdist._src.engines.cohort.chunk_sizes import ChunkSizer
+from simdist._src.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
+from simdist._src.engines.cohort.stacked import make_cohort_worker
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.payload_encoding import RequestCodec
+from simdist._src.worker.codecs import codec_named
+from simdist._src.worker.program.objective import MicroBatch, RngKey
+from simdist._src.worker.program.requests import Reduce
+from simdist._src.worker.program.transfer_labels import Label
+from simdist._src.worker.program.worker import UsageHint
 from simdist.program import MeshShape, Worker
-from simdist.program.objective import MicroBatch, RngKey
-from simdist.program.requests import Reduce
-from simdist.program.transfer_labels import Label
-from simdist.program.worker import UsageHint
 from tests.engines.asked import Asked, at_once, wired
 from tests.engines.objectives import objective
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.cohort import chunked_collective_inputs as lazy
+from simdist._src.engines.cohort import chunked_collective_inputs as lazy
 from simdist.program import MeshShape, Worker, together
 from tests.engines.cohort.test_stacked import AXES, CASTS, CODERS, HELD, OPS, per_worker, run, values
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from simdist.engines.block_collectives import LocalGroups
-from simdist.engines.codec_selection import WireCodecs
-from simdist.engines.cohort.replica_all_reduce import ReplicaAllReduce, find_block_replicas
-from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.base import TensorSpec
+from simdist._src.engines.block_collectives import LocalGroups
+from simdist._src.engines.codec_selection import WireCodecs
+from simdist._src.engines.cohort.replica_all_reduce import ReplicaAllReduce, find_block_replicas
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.ipc.base import TensorSpec
 from simdist.program import MeshShape
 from simdist.program.random import normal
 
@@ -25,7 +25,7 @@ BLOCKS = [range(2), range(2, 8), range(8, 10)]
 @pytest.mark.parametrize("sliced", [False, True])
 def test_it_matches_the_all_reduce_of_single_workers(codec, stored, sliced, monkeypatch):
     if sliced:
-        monkeypatch.setattr("simdist.engines.block_sum.MIN_SAVED_BYTES", 0)
+        monkeypatch.setattr("simdist._src.engines.block_sum.MIN_SAVED_BYTES", 0)
     x = normal((*stored, 3, 4), 0, "x").float()
     request = inline_worker(MESH, 0, 0).mesh.replicas.mean_request(None)
     coder = WireCodecs({"factors": codec}).coder(request, 1)

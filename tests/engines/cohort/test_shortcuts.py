@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from simdist.engines.cohort import chunk_sizes, gradients
-from simdist.engines.cohort.chunk_sizes import ChunkSizer
-from simdist.parallelism.whole_stacks import WholeStacks
-from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.scenario import Scenario
-from simdist.workloads.decoder import DecoderTask
+from simdist._src.engines.cohort import chunk_sizes, gradients
+from simdist._src.engines.cohort.chunk_sizes import ChunkSizer
+from simdist._src.models.decoder import DecoderTask
+from simdist._src.runs.builders import build_engine, build_job, build_task
+from simdist._src.runs.scenario import Scenario
+from simdist._src.training.parallelism.whole_stacks import WholeStacks
 
 DECODER = {"name": "decoder", "width": 8, "depth": 2, "heads": 2, "hidden": 10, "vocabulary": 256, "context": 4}
 DECODER |= {"batch": 3, "validation_batches": 2, "corpus": f"file:{__file__}", "repeat": True}

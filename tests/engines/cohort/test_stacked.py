@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.cohort.stacked import StackedOps, make_cohort_worker
-from simdist.engines.engine import LocalEngine
-from simdist.errors import ProgramError
+from simdist._src.base.errors import ProgramError
+from simdist._src.engines.cohort.stacked import StackedOps, make_cohort_worker
+from simdist._src.engines.engine import LocalEngine
 from simdist.program import MeshShape, Worker, together
 from tests.engines.asked import Asked, at_once, wired
 
@@ -78,7 +78,7 @@ def per_worker(x: Tensor, mesh: MeshShape) -> list[Tensor]:
 @pytest.mark.parametrize("name", OPS)
 def test_collectives_match_inline(name: str, axis: str, held: str) -> None:
     if (name, axis) == ("share", "workers"):
-        return  # tests/program/test_mesh.py: refused
+        return  # tests/worker/program/test_mesh.py: refused
     turn = [*OPS].index(name) + HELD.index(held)
     for at, mesh in enumerate(MESHES):
         # by turns, so that each mesh meets each format with one way of holding values or another

@@ -10,15 +10,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
-from simdist.engines.engine import LocalEngine
-from simdist.engines.ipc.base import Exchange
-from simdist.engines.lockstep import LockstepBlock, StepOutcome
+from simdist._src.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
+from simdist._src.engines.engine import LocalEngine
+from simdist._src.engines.ipc.base import Exchange
+from simdist._src.engines.lockstep import LockstepBlock, StepOutcome
+from simdist._src.runs.builders import assign_actor_blocks, build_job, build_program, build_task, build_wiring
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.overrides import override
 from simdist.errors import InputError
 from simdist.program import MeshShape
-from simdist.runs.builders import assign_actor_blocks, build_job, build_program, build_task, build_wiring
-from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
 from tests.engines.threads import SECONDS, Threads
 
 OPTIMIZERS = {
@@ -111,7 +111,7 @@ def test_a_block_must_be_a_rectangle() -> None:
 def test_the_default_number_of_actors_gives_rectangles(
     cores: int, actors: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("simdist.ray.placement.count_default_actors", lambda *_: cores)
+    monkeypatch.setattr("simdist._src.engines.ray.placement.count_default_actors", lambda *_: cores)
     chosen = override(scenario("adamw", (2, 4), "fp64"), {"engine.name": "ray", "engine.block": "stacked"})
     blocks = assign_actor_blocks(chosen)
     assert len(blocks) == actors

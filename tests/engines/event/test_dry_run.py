@@ -8,16 +8,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.engines.dry_run import MetaOps
-from simdist.engines.event.shared_calls import SharedCalls
-from simdist.errors import DeadlockError
-from simdist.parallelism.job import Job
-from simdist.planner.core import RunEstimate, plan
+from simdist._src.base.errors import DeadlockError
+from simdist._src.engines.dry_run import MetaOps
+from simdist._src.engines.event.shared_calls import SharedCalls
+from simdist._src.extras.planner.core import RunEstimate, plan
+from simdist._src.runs.scenario import Scenario
+from simdist._src.training.parallelism.job import Job
+from simdist._src.training.schedules.schedule import Schedule
+from simdist._src.worker.program.program import Program, Report
 from simdist.program import Worker, together
 from simdist.program.offers import uniform
-from simdist.program.program import Program, Report
-from simdist.scenario import Scenario
-from simdist.schedules.schedule import Schedule
 
 
 def scenario(schedule: Any, replicas: int = 4, shards: int = 1, **changes: Any) -> Scenario:

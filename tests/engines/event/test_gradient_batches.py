@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from simdist.engines.event import gradient_batches
-from simdist.engines.event.gradient_batches import GradientBatcher
-from simdist.runs.resume import resume
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
-from simdist.storage.run_reader import read_run
-from simdist.workloads.synthetic_regression import TeacherTask
+from simdist._src.engines.event import gradient_batches
+from simdist._src.engines.event.gradient_batches import GradientBatcher
+from simdist._src.models.synthetic_regression import TeacherTask
+from simdist._src.runs.resume import resume
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.storage.run_reader import read_run
 
 STACKED = {"name": "stacked", "chunk": 3, "threads": 1}
 

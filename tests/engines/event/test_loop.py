@@ -18,22 +18,22 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from simdist.communication.event_log import EventLog
-from simdist.communication.ledger import Ledger
-from simdist.engines.collective_ops import pairwise_sum
-from simdist.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
-from simdist.engines.event.loop import EventLoop
-from simdist.engines.inline import inline_worker
-from simdist.errors import DeadlockError, ProgramError
+from simdist._src.base.errors import DeadlockError, ProgramError
+from simdist._src.clock.communication.event_log import EventLog
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.clock.timing.event.clock import EventClock
+from simdist._src.clock.timing.event.types import Event
+from simdist._src.engines.collective_ops import pairwise_sum
+from simdist._src.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
+from simdist._src.engines.event.loop import EventLoop
+from simdist._src.engines.inline import inline_worker
+from simdist._src.runs.builders import build_event_engine, build_job, build_task
+from simdist._src.runs.event.accounting import ArrivalAccounting
+from simdist._src.runs.event.record import make_wall_clock_pacer
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.timing_builders import build_step_simulator, build_timeline
 from simdist.program import MeshShape, Worker
-from simdist.runs.builders import build_event_engine, build_job, build_task
-from simdist.runs.event.accounting import ArrivalAccounting
-from simdist.runs.event.record import make_wall_clock_pacer
-from simdist.runs.runner import run
-from simdist.runs.timing_builders import build_step_simulator, build_timeline
-from simdist.scenario import Scenario
-from simdist.timing.event.clock import EventClock
-from simdist.timing.event.types import Event
 from tests.engines import talks
 from tests.engines.asked import wired
 from tests.engines.talks import TalkProgram, drawn

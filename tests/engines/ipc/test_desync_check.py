@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import torch
 
-from simdist.engines.inline import inline_worker
-from simdist.engines.ipc.desync_check import END_OF_STEP, HEADER_BYTES, WaveHeader
-from simdist.engines.lockstep import BlockResolver, LockstepBlock
-from simdist.errors import ProgramError
+from simdist._src.base.errors import ProgramError
+from simdist._src.engines.inline import inline_worker
+from simdist._src.engines.ipc.desync_check import END_OF_STEP, HEADER_BYTES, WaveHeader
+from simdist._src.engines.lockstep import BlockResolver, LockstepBlock
+from simdist._src.worker.program.program import Program
 from simdist.program import MeshShape, Worker
-from simdist.program.program import Program
 from tests.engines.asked import wired
 from tests.engines.threads import Threads
 

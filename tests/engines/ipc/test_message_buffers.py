@@ -2,9 +2,9 @@
 
 import torch
 
-from simdist.engines.ipc.base import TensorSpec
-from simdist.engines.ipc.message_buffers import IncomingMessage, pack_messages
-from simdist.program.state_serialization import CPU
+from simdist._src.engines.ipc.base import TensorSpec
+from simdist._src.engines.ipc.message_buffers import IncomingMessage, pack_messages
+from simdist._src.worker.program.state_serialization import CPU
 
 
 def test_large_tensors_are_not_copied_and_small_ones_only_once():

@@ -5,11 +5,11 @@ import random
 import pytest
 import torch
 
-from simdist.engines.ipc import message_buffers, shared_gpu_transport
-from simdist.engines.ipc.base import TensorSpec
-from simdist.engines.ipc.desync_check import WaveHeader
-from simdist.engines.ipc.shared_gpu_transport import SharedGpuExchange
-from simdist.errors import ProgramError
+from simdist._src.base.errors import ProgramError
+from simdist._src.engines.ipc import message_buffers, shared_gpu_transport
+from simdist._src.engines.ipc.base import TensorSpec
+from simdist._src.engines.ipc.desync_check import WaveHeader
+from simdist._src.engines.ipc.shared_gpu_transport import SharedGpuExchange
 from tests.engines.ipc.test_socket_transport import at_once, exchanges
 
 

@@ -15,10 +15,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from simdist.engines.ipc import rendezvous, socket_transport
-from simdist.engines.ipc.base import TensorSpec
-from simdist.engines.ipc.desync_check import WaveHeader
-from simdist.engines.ipc.rendezvous import (
+from simdist._src.base.errors import InputError, ProgramError
+from simdist._src.engines.ipc import rendezvous, socket_transport
+from simdist._src.engines.ipc.base import TensorSpec
+from simdist._src.engines.ipc.desync_check import WaveHeader
+from simdist._src.engines.ipc.rendezvous import (
     SECRET_BYTES,
     PeerDisconnectedError,
     PeerEndpoint,
@@ -28,10 +29,9 @@ from simdist.engines.ipc.rendezvous import (
     open_listener,
     reject_shared_addresses,
 )
-from simdist.engines.ipc.socket_transport import SocketExchange
-from simdist.errors import InputError, ProgramError
+from simdist._src.engines.ipc.socket_transport import SocketExchange
+from simdist._src.engines.ray.engine import BlockActor, StackingMode
 from simdist.program import MeshShape
-from simdist.ray.engine import BlockActor, StackingMode
 from tests.engines.asked import Asked, wired
 
 HERE = "127.0.0.1"

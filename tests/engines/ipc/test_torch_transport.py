@@ -7,12 +7,12 @@ from unittest import mock
 import pytest
 import torch
 
-from simdist.engines.ipc import torch_transport
-from simdist.engines.ipc.base import TensorSpec
-from simdist.engines.ipc.desync_check import WaveHeader
-from simdist.engines.ipc.rendezvous import PeerDisconnectedError, PeerUnreachableError
-from simdist.engines.ipc.torch_transport import TorchExchange
-from simdist.errors import ProgramError
+from simdist._src.base.errors import ProgramError
+from simdist._src.engines.ipc import torch_transport
+from simdist._src.engines.ipc.base import TensorSpec
+from simdist._src.engines.ipc.desync_check import WaveHeader
+from simdist._src.engines.ipc.rendezvous import PeerDisconnectedError, PeerUnreachableError
+from simdist._src.engines.ipc.torch_transport import TorchExchange
 from tests.engines.ipc.test_socket_transport import HERE, at_once, exchanges
 
 TOPIC = WaveHeader(1, 0, ("sum",))
@@ -120,7 +120,7 @@ def test_a_backend_that_cannot_connect_names_the_setting(monkeypatch, backend, r
 
 CREATE_NCCL = """
 import datetime, torch
-from simdist.engines.ipc.torch_transport import _create_nccl
+from simdist._src.engines.ipc.torch_transport import _create_nccl
 
 torch.cuda.current_device = lambda: 0
 _create_nccl(torch.distributed.HashStore(), 0, ["127.0.0.1"], datetime.timedelta(seconds=5))

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from simdist.reports.compare.answer import find_answer
+from simdist._src.reports.compare.answer import find_answer
 from tests.reports.compare.test_race import RATES, build_race
 
 #: Differences of up to 10% tie. ``low`` and ``dense`` cross at 100 Mbit/s, and tie from 83.3 to 122.2 Mbit/s.

@@ -6,21 +6,21 @@ from dataclasses import replace
 import pytest
 
 import simdist
-from simdist.api import reporting
-from simdist.commands import report_command
-from simdist.commands.cli import app
-from simdist.errors import InputError, RunError
-from simdist.reports.compare.assumptions import find_subjects, flatten_assumptions
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.conditions import TIMING
-from simdist.reports.figures.comparison import FIGURE_BUILDERS, write_footnote
-from simdist.reports.page.experiment_summary import describe_experiment
-from simdist.reports.page.headline import state_conclusion
-from simdist.reports.page.html_report import _commands, build_report_data
-from simdist.reports.simulation.required_bandwidth import tabulate_method_utilization
-from simdist.reports.summary_tables.base import Table
-from simdist.storage.run_reader import read_run
-from simdist.studies.comparison import build_comparison
+from simdist._src.base.errors import InputError, RunError
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.frontend.api import reporting
+from simdist._src.frontend.commands import report_command
+from simdist._src.frontend.commands.cli import app
+from simdist._src.reports.compare.assumptions import find_subjects, flatten_assumptions
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.conditions import TIMING
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS, write_footnote
+from simdist._src.reports.page.experiment_summary import describe_experiment
+from simdist._src.reports.page.headline import state_conclusion
+from simdist._src.reports.page.html_report import _commands, build_report_data
+from simdist._src.reports.simulation.required_bandwidth import tabulate_method_utilization
+from simdist._src.reports.summary_tables.base import Table
+from simdist._src.runs.storage.run_reader import read_run
 from tests.reports.page.planned_runs import plan_run, retime_to_target
 
 RATES = (1e7, 1e9)

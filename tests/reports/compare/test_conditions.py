@@ -10,15 +10,15 @@ from types import SimpleNamespace
 import pytest
 
 import simdist
-from simdist.commands.report_command import report_command
-from simdist.reports.compare.comparison import Comparison, compare
-from simdist.reports.compare.conditions import BATCH, CONDITIONS, Amount, Difference, Rival, find_differences
-from simdist.reports.compare.run_conditions import _describe_tuning
-from simdist.reports.compare.winners import list_winners
-from simdist.reports.figures import comparison as figures
-from simdist.reports.page import html_report
-from simdist.reports.page.headline import state_conclusion
-from simdist.studies.comparison import build_comparison
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.comparison import Comparison, compare
+from simdist._src.reports.compare.conditions import BATCH, CONDITIONS, Amount, Difference, Rival, find_differences
+from simdist._src.reports.compare.run_conditions import _describe_tuning
+from simdist._src.reports.compare.winners import list_winners
+from simdist._src.reports.figures import comparison as figures
+from simdist._src.reports.page import html_report
+from simdist._src.reports.page.headline import state_conclusion
 from tests.reports.page.planned_runs import plan_run, retime_to_target
 from tests.reports.page.repeated_reports import print_latex, share_one_site_plans
 from tests.runs.resumed_runs import report_quickly

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from simdist.reports.compare import extrapolation
-from simdist.reports.compare.extrapolation import Extrapolation, extrapolate, measure_uncertainty_at_size
-from simdist.reports.compare.multiplier import MethodKind, TokenMultiplier
-from simdist.reports.compare.uncertainty import MID_SCHEDULE_ERROR, USUAL_STEP_DIFFERENCE
+from simdist._src.reports.compare import extrapolation
+from simdist._src.reports.compare.extrapolation import Extrapolation, extrapolate, measure_uncertainty_at_size
+from simdist._src.reports.compare.multiplier import MethodKind, TokenMultiplier
+from simdist._src.reports.compare.uncertainty import MID_SCHEDULE_ERROR, USUAL_STEP_DIFFERENCE
 
 #: The normal distribution's quantiles at 90% and 97.5%, and Student's at 90% for three seeds.
 Z80, Z95, T80 = 1.2815516, 1.9599640, 1.8856181

@@ -6,17 +6,17 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from simdist.commands.report_command import report_command
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.best_method import ONE_SITE, build_target_map
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.interpolation import bound_seconds_below, interpolate_seconds
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.style import assign_styles, line_styles
+from simdist._src.reports.page.headline import build_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data, build_tables
+from simdist._src.reports.summary_tables.comparison import describe_one_site
 from simdist.errors import InputError
-from simdist.reports.compare.best_method import ONE_SITE, build_target_map
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.interpolation import bound_seconds_below, interpolate_seconds
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.style import assign_styles, line_styles
-from simdist.reports.page.headline import build_headline_table, state_conclusion
-from simdist.reports.page.html_report import build_report_data, build_tables
-from simdist.reports.summary_tables.comparison import describe_one_site
 
 RATES = (1e7, 1e9, 1e10)
 

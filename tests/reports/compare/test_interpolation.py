@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from simdist.reports.compare.interpolation import MAX_ADDED_RATES, interpolate_seconds, refine_curve
-from simdist.reports.compare.link_map import extend_curve
-from simdist.reports.compare.link_surface import build_terms
-from simdist.reports.compare.verdict import RESOLUTION
+from simdist._src.reports.compare.interpolation import MAX_ADDED_RATES, interpolate_seconds, refine_curve
+from simdist._src.reports.compare.link_map import extend_curve
+from simdist._src.reports.compare.link_surface import build_terms
+from simdist._src.reports.compare.verdict import RESOLUTION
 
 RATES = (1e7, 1e8, 1e9, 1e10)
 OWN = 1e-3

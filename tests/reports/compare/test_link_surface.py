@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from simdist.reports.compare import link_surface
-from simdist.reports.compare.link_surface import ACCURACY, build_terms, fit_patches, interpolate_times
+from simdist._src.reports.compare import link_surface
+from simdist._src.reports.compare.link_surface import ACCURACY, build_terms, fit_patches, interpolate_times
 
 
 def measure_errors(seconds):

@@ -8,10 +8,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import bytes_to_loss, choose_loss_kind, choose_target, smooth, time_to_loss
-from simdist.reports.compare.timings import collect_timings
-from simdist.storage.run_reader import find_runs
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import (
+    bytes_to_loss,
+    choose_loss_kind,
+    choose_target,
+    smooth,
+    time_to_loss,
+)
+from simdist._src.reports.compare.timings import collect_timings
+from simdist._src.runs.storage.run_reader import find_runs
 
 
 def test_time_and_bytes_to_a_loss_follow_the_closed_form(write_run) -> None:

@@ -8,20 +8,20 @@ import pytest
 from matplotlib import pyplot
 
 import simdist
-from simdist.commands.report_command import report_command
-from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import UNSENT_SECONDS, time_to_loss
-from simdist.reports.compare.losses_in_time import (
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import UNSENT_SECONDS, time_to_loss
+from simdist._src.reports.compare.losses_in_time import (
     choose_time_limit,
     list_time_limits,
     measure_losses,
     measure_one_site_loss,
 )
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.summary_tables.losses_in_time import build_loss_by_bandwidth_table
-from simdist.storage.run_reader import read_run
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.summary_tables.losses_in_time import build_loss_by_bandwidth_table
+from simdist._src.runs.storage.run_reader import read_run
+from simdist.errors import InputError
 
 RATES = (1e7, 1e8, 1e10)
 DION = {"optimizer": "dion", "sent": 1e5, "floor": 1.3, "flop_seconds": 0.0123}

@@ -2,13 +2,13 @@
 
 import pytest
 
-from simdist.api.target_times import tabulate_fastest
-from simdist.reports.compare.comparison import MAX_SHOWN_METHODS, compare
-from simdist.reports.figures.comparison import FIGURE_BUILDERS, write_footnote
-from simdist.reports.figures.drawn_methods import select_drawn
-from simdist.reports.figures.style import assign_styles
-from simdist.reports.page.headline import build_headline_table, state_conclusion
-from simdist.reports.page.html_report import build_report_data
+from simdist._src.frontend.api.target_times import tabulate_fastest
+from simdist._src.reports.compare.comparison import MAX_SHOWN_METHODS, compare
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS, write_footnote
+from simdist._src.reports.figures.drawn_methods import select_drawn
+from simdist._src.reports.figures.style import assign_styles
+from simdist._src.reports.page.headline import build_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data
 
 TARGET = 2.0
 MISSING = ["missing0", "missing1", "missing2", "missing3"]

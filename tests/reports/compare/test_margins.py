@@ -5,10 +5,10 @@ import random
 import numpy as np
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.margins import measure_margin
-from simdist.reports.compare.race import Race
-from simdist.reports.page.html_report import build_report_data
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.margins import measure_margin
+from simdist._src.reports.compare.race import Race
+from simdist._src.reports.page.html_report import build_report_data
 
 RATES = np.geomspace(1e6, 1e12, 13)
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import Target
+from simdist._src.reports.compare.methods import group_methods
+from simdist._src.reports.compare.warnings import list_caveats
+from simdist._src.reports.page.headline import build_headline_table
+from simdist._src.reports.summary_tables.comparison import method_table, setting_table, winners_table
+from simdist._src.runs.storage.run_reader import find_runs
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import Target
-from simdist.reports.compare.methods import group_methods
-from simdist.reports.compare.warnings import list_caveats
-from simdist.reports.page.headline import build_headline_table
-from simdist.reports.summary_tables.comparison import method_table, setting_table, winners_table
-from simdist.storage.run_reader import find_runs
 
 NO_TARGET = Target(math.nan, "validation", "")
 
@@ -173,7 +173,7 @@ def test_a_training_that_was_repeated_at_other_bandwidths_is_one(write_run, tmp_
 
 
 def test_a_run_may_be_labelled_afterwards(write_run, tmp_path: Path) -> None:
-    from simdist.storage.schemas import hash_scenario, read_yaml
+    from simdist._src.runs.storage.schemas import hash_scenario, read_yaml
 
     run = write_run("run")
     noted = hash_scenario(read_yaml(run / "scenario.yaml"))

@@ -8,9 +8,9 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from simdist.reports.compare.fastest_ranges import Crossover, summarize_ranges
-from simdist.reports.compare.race import MAX_RANGES, Race
-from simdist.reports.compare.verdict import Uncertainty
+from simdist._src.reports.compare.fastest_ranges import Crossover, summarize_ranges
+from simdist._src.reports.compare.race import MAX_RANGES, Race
+from simdist._src.reports.compare.verdict import Uncertainty
 
 RATES = [1e6, 1e7, 1e8, 1e9, 1e10]
 

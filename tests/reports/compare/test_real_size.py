@@ -8,11 +8,11 @@ from itertools import permutations
 
 import pytest
 
-from simdist.reports.compare.extrapolation import FITTED, QUANTILE
-from simdist.reports.compare.multiplier import MethodKind, TokenMultiplier
-from simdist.reports.compare.real_size import Choice, RealSizeComparison
-from simdist.reports.figures.real_size import plot_real_size
-from simdist.storage.labels import rate_label
+from simdist._src.reports.compare.extrapolation import FITTED, QUANTILE
+from simdist._src.reports.compare.multiplier import MethodKind, TokenMultiplier
+from simdist._src.reports.compare.real_size import Choice, RealSizeComparison
+from simdist._src.reports.figures.real_size import plot_real_size
+from simdist._src.runs.storage.labels import rate_label
 
 RATES = [10.0**power for power in range(7, 12)]
 BASELINE = TokenMultiplier(1.0, source="budgets", is_baseline=True)

@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 
 import simdist
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.multiplier import TokenMultiplier
+from simdist._src.reports.compare.rung_multipliers import select_rung, select_smallest
+from simdist._src.reports.compare.rungs import SIZE, Rung, list_series, split_rungs
+from simdist._src.reports.figures.ladder import draw_ladder, plot_multipliers
+from simdist._src.reports.figures.style import line_styles
+from simdist._src.reports.page.html_report import build_report_data, write_report
+from simdist._src.reports.summary_tables.ladder import describe_order
+from simdist._src.runs.storage.run_reader import find_runs
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.multiplier import TokenMultiplier
-from simdist.reports.compare.rung_multipliers import select_rung, select_smallest
-from simdist.reports.compare.rungs import SIZE, Rung, list_series, split_rungs
-from simdist.reports.figures.ladder import draw_ladder, plot_multipliers
-from simdist.reports.figures.style import line_styles
-from simdist.reports.page.html_report import build_report_data, write_report
-from simdist.reports.summary_tables.ladder import describe_order
-from simdist.storage.run_reader import find_runs
-from simdist.studies.comparison import build_comparison
 from tests.runs.resumed_runs import call, keep_figures, report_quickly
 
 __all__ = ["call"]  # a fixture

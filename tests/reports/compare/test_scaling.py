@@ -7,13 +7,13 @@ import pytest
 import yaml
 
 import simdist
-from simdist.reports.compare.comparison import compare, compare_runs
-from simdist.reports.compare.scaling import ScalingSeries, list_scaling_series
-from simdist.reports.figures.comparison import draw_selected
-from simdist.reports.figures.scaling import SCALING_FIGURES
-from simdist.reports.page.html_report import build_report_data
-from simdist.reports.page.scaling_conclusion import build_scaling_conclusions
-from simdist.studies.comparison import build_comparison
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.compare.comparison import compare, compare_runs
+from simdist._src.reports.compare.scaling import ScalingSeries, list_scaling_series
+from simdist._src.reports.figures.comparison import draw_selected
+from simdist._src.reports.figures.scaling import SCALING_FIGURES
+from simdist._src.reports.page.html_report import build_report_data
+from simdist._src.reports.page.scaling_conclusion import build_scaling_conclusions
 from tests.runs.resumed_runs import call, keep_figures
 
 __all__ = ["call"]  # a fixture

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import pytest
 
 import simdist
+from simdist._src.base.files.import_trust import UntrustedCodeError
+from simdist._src.extras.planner.candidates import OWN_METHOD, Candidate
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist._src.extras.studies import real_size
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.real_size import Choice, RealSizeComparison
+from simdist._src.reports.page import real_size_report
+from simdist._src.runs.sites import SiteLayout
 from simdist.errors import InputError
-from simdist.files.import_trust import UntrustedCodeError
-from simdist.planner.candidates import OWN_METHOD, Candidate
-from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.real_size import Choice, RealSizeComparison
-from simdist.reports.page import real_size_report
-from simdist.runs.sites import SiteLayout
-from simdist.studies import real_size
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture

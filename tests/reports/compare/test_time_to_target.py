@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from simdist._src.reports.compare import metric_targets
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import Target
+from simdist._src.reports.compare.time_to_target import write_time_to_target
 from simdist.errors import InputError
-from simdist.reports.compare import metric_targets
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import Target
-from simdist.reports.compare.time_to_target import write_time_to_target
 
 
 @pytest.fixture

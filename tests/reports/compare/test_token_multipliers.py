@@ -4,11 +4,11 @@ import math
 
 import pytest
 
+from simdist._src.reports.compare.budgets import get_study_file
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.token_multipliers import choose_reference, measure_token_multipliers
+from simdist._src.runs.storage.run_reader import Run
 from simdist.errors import InputError
-from simdist.reports.compare.budgets import get_study_file
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.token_multipliers import choose_reference, measure_token_multipliers
-from simdist.storage.run_reader import Run
 
 
 def loss(steps, rate):

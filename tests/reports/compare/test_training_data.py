@@ -2,9 +2,9 @@
 
 import pytest
 
-from simdist.commands.report_command import report_command
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.comparison import compare
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 import simdist
-from simdist.commands.report_command import report_command
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.warnings import describe_training_notes, explain_one_replica
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.warnings import describe_training_notes, explain_one_replica
 from tests.runs.resumed_runs import report_quickly
 
 BASE = {

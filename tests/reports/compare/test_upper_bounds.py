@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 import simdist
-from simdist.reports.compare.answer import find_answer
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.compare.time_to_target import measure_time_to_target
-from simdist.reports.figures.bandwidth_figures import draw_speedup, draw_time_vs_bandwidth
-from simdist.reports.page.headline import format_headline_table, state_conclusion
-from simdist.reports.page.html_report import build_report_data, build_tables
-from simdist.reports.summary_tables.latex_summary import paper_table
+from simdist._src.reports.compare.answer import find_answer
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.compare.time_to_target import measure_time_to_target
+from simdist._src.reports.figures.bandwidth_figures import draw_speedup, draw_time_vs_bandwidth
+from simdist._src.reports.page.headline import format_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data, build_tables
+from simdist._src.reports.summary_tables.latex_summary import paper_table
 
 RATES = (1e7, 1e9, 1e10)
 #: AdamW reaches it after 10 steps, and Dion after 80.

@@ -11,14 +11,14 @@ import scipy.stats
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simdist.reports.compare import comparison as comparing
-from simdist.reports.compare.best_method import build_target_map
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.confidence_intervals import mean_interval
-from simdist.reports.compare.link_map import LinkMap, MethodTimes, rank_links
-from simdist.reports.compare.link_surface import Patch
-from simdist.reports.compare.race import Race
-from simdist.reports.compare.uncertainty import (
+from simdist._src.reports.compare import comparison as comparing
+from simdist._src.reports.compare.best_method import build_target_map
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.confidence_intervals import mean_interval
+from simdist._src.reports.compare.link_map import LinkMap, MethodTimes, rank_links
+from simdist._src.reports.compare.link_surface import Patch
+from simdist._src.reports.compare.race import Race
+from simdist._src.reports.compare.uncertainty import (
     MID_SCHEDULE_ERROR,
     USUAL_STEP_DIFFERENCE,
     Readings,
@@ -26,10 +26,10 @@ from simdist.reports.compare.uncertainty import (
     decide_readings,
     measure_uncertainty,
 )
-from simdist.reports.compare.verdict import decide
-from simdist.reports.figures.best_method import plot_best_by_target
-from simdist.reports.page.headline import state_conclusion
-from simdist.reports.summary_tables.comparison import winners_table
+from simdist._src.reports.compare.verdict import decide
+from simdist._src.reports.figures.best_method import plot_best_by_target
+from simdist._src.reports.page.headline import state_conclusion
+from simdist._src.reports.summary_tables.comparison import winners_table
 
 NUMBERS = st.lists(st.floats(-1e3, 1e3), min_size=2, max_size=9)
 

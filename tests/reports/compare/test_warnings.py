@@ -13,14 +13,14 @@ import pyarrow.parquet as pq
 import pytest
 
 from simdist import report
-from simdist.commands.report_command import report_command
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import choose_loss_kind, choose_target, final_loss
-from simdist.reports.compare.warnings import list_warnings
-from simdist.reports.page.html_report import build_report_data
-from simdist.reports.summary_tables.runs import run_table
-from simdist.storage.numerics import FORMER_TIMES_NOTE, TIMING_REVISION
-from simdist.storage.run_reader import find_runs, find_unfinished
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import choose_loss_kind, choose_target, final_loss
+from simdist._src.reports.compare.warnings import list_warnings
+from simdist._src.reports.page.html_report import build_report_data
+from simdist._src.reports.summary_tables.runs import run_table
+from simdist._src.runs.storage.numerics import FORMER_TIMES_NOTE, TIMING_REVISION
+from simdist._src.runs.storage.run_reader import find_runs, find_unfinished
 from tests.runs.resumed_runs import report_quickly
 
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from matplotlib.figure import Figure
 
-from simdist.reports.compare import race
-from simdist.reports.compare.fastest_ranges import FastestRange, join_wide_ties, summarize_ranges
-from simdist.reports.figures.fastest_ranges import shade_ranges
-from simdist.reports.figures.style import line_styles
+from simdist._src.reports.compare import race
+from simdist._src.reports.compare.fastest_ranges import FastestRange, join_wide_ties, summarize_ranges
+from simdist._src.reports.figures.fastest_ranges import shade_ranges
+from simdist._src.reports.figures.style import line_styles
 
 RANGES = [
     FastestRange(1e6, 2e6, ("A",)),

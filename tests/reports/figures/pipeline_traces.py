@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from simdist.communication.descriptors import ComputeOp, ReceiveOp, SendOp, WaveOps
-from simdist.communication.event_log import EventLog, WorkerTurn
-from simdist.communication.ledger import Ledger
-from simdist.engines.event.step_replay import StepReplay
-from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.timing_builders import build_step_simulator, build_timeline
-from simdist.scenario.timing_config import Conditions
-from simdist.storage.perfetto import PerfettoTrace
+from simdist._src.clock.communication.descriptors import ComputeOp, ReceiveOp, SendOp, WaveOps
+from simdist._src.clock.communication.event_log import EventLog, WorkerTurn
+from simdist._src.clock.communication.ledger import Ledger
+from simdist._src.engines.event.step_replay import StepReplay
+from simdist._src.runs.event.accounting import StepAccounting
+from simdist._src.runs.scenario.timing_config import Conditions
+from simdist._src.runs.storage.perfetto import PerfettoTrace
+from simdist._src.runs.timing_builders import build_step_simulator, build_timeline
 
 #: Seconds of a forward pass; a backward pass takes twice as long. Each runs two units.
 FORWARD = 1e-3

@@ -7,13 +7,13 @@ import pytest
 from matplotlib.text import Text
 
 import simdist
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.figures import comparison as figures
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.footnote import add_footnote
+from simdist._src.reports.figures.print_width import fit_to_width, parse_figure_width
+from simdist._src.reports.figures.style import add_line_legend, line_styles, new_figure
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import compare
-from simdist.reports.figures import comparison as figures
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.footnote import add_footnote
-from simdist.reports.figures.print_width import fit_to_width, parse_figure_width
-from simdist.reports.figures.style import add_line_legend, line_styles, new_figure
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture
@@ -41,7 +41,7 @@ def test_unusable_widths_are_rejected(width, tmp_path):
 def test_saved_figures_have_the_width_asked_for(write_run, tmp_path, call, monkeypatch):
     few = {name: FIGURE_BUILDERS[name] for name in ("time_split", "nu_vs_steps", "drift_vs_steps")}
     monkeypatch.setattr(figures, "FIGURE_BUILDERS", few)
-    monkeypatch.setattr("simdist.reports.page.html_report.draw_all", figures.draw_all)
+    monkeypatch.setattr("simdist._src.reports.page.html_report.draw_all", figures.draw_all)
     assert call("report", write_run(), "--figure-width", "3in")[0] == 0
     assert re.search(rb"/MediaBox \[ 0 0 216 ", (tmp_path / "run/figures/time_split.pdf").read_bytes())
 

@@ -2,9 +2,9 @@
 
 from matplotlib.figure import Figure
 
-from simdist.reports.figures.footnote import add_footnote
-from simdist.reports.figures.print_width import drawing_for_width, fit_to_width, parse_figure_width
-from simdist.reports.figures.style import WIDTH
+from simdist._src.reports.figures.footnote import add_footnote
+from simdist._src.reports.figures.print_width import drawing_for_width, fit_to_width, parse_figure_width
+from simdist._src.reports.figures.style import WIDTH
 
 
 def test_the_footnote_stays_below_the_label_of_the_x_axis():

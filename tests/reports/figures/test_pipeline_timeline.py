@@ -9,18 +9,18 @@ import pytest
 from matplotlib import pyplot
 
 import simdist
-from simdist.commands.plan_figure import memory_figure
+from simdist._src.extras.planner.core import plan
+from simdist._src.frontend.commands.plan_figure import memory_figure
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.figures.pipeline import plot_pipeline_timeline
+from simdist._src.reports.figures.pipeline_figures import draw_pipeline_timelines
+from simdist._src.reports.page.experiment_summary import describe_experiment
+from simdist._src.reports.simulation.event_step_times import EventStepTimes
+from simdist._src.reports.summary_tables.runs import run_table
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.storage.pipeline_timeline import read_pipeline_timeline
+from simdist._src.runs.timing_builders import build_compute
 from simdist.errors import InputError
-from simdist.planner.core import plan
-from simdist.reports.compare.comparison import compare
-from simdist.reports.figures.pipeline import plot_pipeline_timeline
-from simdist.reports.figures.pipeline_figures import draw_pipeline_timelines
-from simdist.reports.page.experiment_summary import describe_experiment
-from simdist.reports.simulation.event_step_times import EventStepTimes
-from simdist.reports.summary_tables.runs import run_table
-from simdist.runs.timing_builders import build_compute
-from simdist.scenario import Scenario
-from simdist.storage.pipeline_timeline import read_pipeline_timeline
 from tests.reports.figures.pipeline_traces import FORWARD, MESSAGE_BYTES, build_conditions, record_pipeline, write_trace
 
 

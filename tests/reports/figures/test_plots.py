@@ -9,12 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.figures.comparison import FIGURE_BUILDERS, ReportFigure, draw_all, save_figure
-from simdist.reports.figures.loss import loss_limits
-from simdist.reports.figures.scaling import SCALING_FIGURES
-from simdist.reports.figures.style import BAR_STYLES, LINE_STYLES
-from simdist.reports.summary_tables.utilization import UtilizationCurve, UtilizationTable
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS, ReportFigure, draw_all, save_figure
+from simdist._src.reports.figures.loss import loss_limits
+from simdist._src.reports.figures.scaling import SCALING_FIGURES
+from simdist._src.reports.figures.style import BAR_STYLES, LINE_STYLES
+from simdist._src.reports.summary_tables.utilization import UtilizationCurve, UtilizationTable
 
 RATES = (1e7, 1e8, 1e9, 1e10)
 

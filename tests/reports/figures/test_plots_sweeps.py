@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from matplotlib.colors import to_rgb
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.rank_sweep import find_rank_sweep
-from simdist.reports.figures.style import assign_styles
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.rank_sweep import find_rank_sweep
+from simdist._src.reports.figures.style import assign_styles
 
 RANKS = [1, 4, 9, 16, 25]
 

@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.loss import loss_limits
-from simdist.reports.figures.memory import MemoryInterval, plot_memory_over_step
-from simdist.reports.figures.print_width import drawing_for_width, estimate_text_share, parse_figure_width
-from simdist.reports.figures.time_vs_bandwidth import plot_speedup_vs_bandwidth, plot_time_vs_bandwidth
-from simdist.reports.figures.utilization import plot_utilization
-from simdist.reports.summary_tables.partition import partition_table
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.loss import loss_limits
+from simdist._src.reports.figures.memory import MemoryInterval, plot_memory_over_step
+from simdist._src.reports.figures.print_width import drawing_for_width, estimate_text_share, parse_figure_width
+from simdist._src.reports.figures.time_vs_bandwidth import plot_speedup_vs_bandwidth, plot_time_vs_bandwidth
+from simdist._src.reports.figures.utilization import plot_utilization
+from simdist._src.reports.summary_tables.partition import partition_table
 
 COURSE = [
     MemoryInterval(0.0, 1.0, {"state": 2e9, "unused": 0.0, "activations": 1e9}),

@@ -6,9 +6,15 @@ import pytest
 from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
-from simdist.reports.compare.fastest_ranges import Crossover, FastestRange
-from simdist.reports.figures.fastest_ranges import MARKER_WIDTH, ROW_POINTS, TIE_COLOR, mark_break_evens, shade_ranges
-from simdist.reports.figures.style import ONE_SITE_LINE, line_styles
+from simdist._src.reports.compare.fastest_ranges import Crossover, FastestRange
+from simdist._src.reports.figures.fastest_ranges import (
+    MARKER_WIDTH,
+    ROW_POINTS,
+    TIE_COLOR,
+    mark_break_evens,
+    shade_ranges,
+)
+from simdist._src.reports.figures.style import ONE_SITE_LINE, line_styles
 
 STYLES = line_styles(["Dion", "Muon"])
 CROSSOVER = Crossover(1e8, 5e7, 2e8, "Dion", "Muon")

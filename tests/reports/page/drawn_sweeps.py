@@ -8,10 +8,10 @@ import numpy as np
 import pyarrow.parquet
 
 import simdist
-from simdist.runs.retime.runner import retime_run
-from simdist.runs.site_options import SiteOptions
-from simdist.scenario.overrides import parse_set
-from simdist.settings.units import parse_time
+from simdist._src.base.settings.units import parse_time
+from simdist._src.runs.retime.runner import retime_run
+from simdist._src.runs.scenario.overrides import parse_set
+from simdist._src.runs.site_options import SiteOptions
 
 STEPS = 8
 AUXILIARY = {"auxiliary": {"lr": 0.01}}

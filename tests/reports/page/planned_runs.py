@@ -3,7 +3,7 @@
 import numpy as np
 
 import simdist
-from simdist.reports.compare.loss_metrics import time_to_loss
+from simdist._src.reports.compare.loss_metrics import time_to_loss
 
 STEPS = 200
 BASE = {

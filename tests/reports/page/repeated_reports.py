@@ -2,8 +2,8 @@
 
 from unittest import mock
 
-from simdist.commands import report_command as command
-from simdist.planner import one_site_run
+from simdist._src.extras.planner import one_site_run
+from simdist._src.frontend.commands import report_command as command
 
 
 def share_one_site_plans(monkeypatch):

@@ -16,24 +16,24 @@ from typing import Any
 import numpy as np
 import pytest
 
-from simdist.reports.compare.comparison import Alternative, Comparison
-from simdist.reports.compare.interpolation import interpolate_seconds
-from simdist.reports.compare.losses_in_time import (
+from simdist._src.reports.compare.comparison import Alternative, Comparison
+from simdist._src.reports.compare.interpolation import interpolate_seconds
+from simdist._src.reports.compare.losses_in_time import (
     choose_time_limit,
     list_time_limits,
     measure_losses,
     measure_one_site_loss,
 )
-from simdist.reports.compare.metric_targets import parse_target
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.compare.target_stops import choose_target_stops
-from simdist.reports.compare.verdict import describe_tie_cost
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.page import html_report
-from simdist.reports.page.explorer_data import build_explorer_data
-from simdist.reports.page.headline import build_headline_table, state_conclusion
-from simdist.reports.page.html_report import compare, write_report
-from simdist.storage.perfetto import LINK_LOAD_KEY
+from simdist._src.reports.compare.metric_targets import parse_target
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.compare.target_stops import choose_target_stops
+from simdist._src.reports.compare.verdict import describe_tie_cost
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.page import html_report
+from simdist._src.reports.page.explorer_data import build_explorer_data
+from simdist._src.reports.page.headline import build_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import compare, write_report
+from simdist._src.runs.storage.perfetto import LINK_LOAD_KEY
 
 DION = "Dion <b>& 5%</b>"
 

@@ -16,13 +16,13 @@ import pytest
 from matplotlib import pyplot
 
 import simdist
-from simdist.commands import report_command
-from simdist.reports.compare.link_map import extend_curve
-from simdist.reports.compare.link_surface import ACCURACY
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.page import html_report
-from simdist.settings.units import parse_rate, parse_time
-from simdist.storage.labels import rate_label
+from simdist._src.base.settings.units import parse_rate, parse_time
+from simdist._src.frontend.commands import report_command
+from simdist._src.reports.compare.link_map import extend_curve
+from simdist._src.reports.compare.link_surface import ACCURACY
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.page import html_report
+from simdist._src.runs.storage.labels import rate_label
 from tests.reports.page.drawn_sweeps import STEPS, draw_sweep, read_settings, time_to_target
 from tests.reports.page.repeated_reports import share_one_site_plans
 from tests.runs import resumed_runs

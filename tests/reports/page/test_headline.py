@@ -5,15 +5,15 @@ import re
 
 import pytest
 
-from simdist.commands import report_command
-from simdist.reports.compare.comparison import compare
-from simdist.reports.page.experiment_summary import describe_experiment
-from simdist.reports.page.headline import _format_ranges, format_headline_table, state_conclusion
-from simdist.reports.page.html_report import build_report_data
-from simdist.reports.summary_tables.baseline import baseline_table
-from simdist.reports.summary_tables.comparison import winners_table
-from simdist.reports.summary_tables.latex_summary import paper_table
-from simdist.reports.summary_tables.utilization import UtilizationTable
+from simdist._src.frontend.commands import report_command
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.page.experiment_summary import describe_experiment
+from simdist._src.reports.page.headline import _format_ranges, format_headline_table, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data
+from simdist._src.reports.summary_tables.baseline import baseline_table
+from simdist._src.reports.summary_tables.comparison import winners_table
+from simdist._src.reports.summary_tables.latex_summary import paper_table
+from simdist._src.reports.summary_tables.utilization import UtilizationTable
 
 RATES = (1e7, 1e9, 1e10)
 

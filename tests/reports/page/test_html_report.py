@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 
 from simdist import report
-from simdist.commands.report_command import report_command
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.figures import comparison as figures
+from simdist._src.reports.page import html_report as reports
+from simdist._src.reports.page.html_report import build_tables, compare
 from simdist.errors import InputError
-from simdist.reports.figures import comparison as figures
-from simdist.reports.page import html_report as reports
-from simdist.reports.page.html_report import build_tables, compare
 
 RATES = (1e7, 1e9)
 SCRIPT = Path(__file__).parents[3] / "analysis" / "bandwidth_vs_convergence.py"

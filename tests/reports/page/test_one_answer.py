@@ -11,13 +11,13 @@ from matplotlib import pyplot
 from matplotlib.colors import to_hex
 
 import simdist
-from simdist.commands.report_command import report_command
-from simdist.reports.figures import comparison as figures
-from simdist.reports.figures.fastest_ranges import TIE_COLOR
-from simdist.reports.page import html_report
-from simdist.reports.simulation.report_runs import prepare_report_runs
-from simdist.runs.site_options import NO_SITES
-from simdist.settings.units import parse_rate
+from simdist._src.base.settings.units import parse_rate
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.figures import comparison as figures
+from simdist._src.reports.figures.fastest_ranges import TIE_COLOR
+from simdist._src.reports.page import html_report
+from simdist._src.reports.simulation.report_runs import prepare_report_runs
+from simdist._src.runs.site_options import NO_SITES
 from tests.reports.page.planned_runs import OPTIMIZERS, plan_run, retime_to_target
 from tests.reports.page.repeated_reports import print_latex, share_one_site_plans
 from tests.runs.resumed_runs import keep_figures, report_quickly

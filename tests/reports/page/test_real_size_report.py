@@ -7,15 +7,19 @@ import numpy as np
 import pytest
 from matplotlib.text import Text
 
-from simdist.commands.report_real_size import print_comparison
+from simdist._src.frontend.commands.report_real_size import print_comparison
+from simdist._src.reports.compare.carried_over import CarriedOver, TrainingScale
+from simdist._src.reports.compare.extrapolation import FITTED
+from simdist._src.reports.compare.multiplier import TokenMultiplier
+from simdist._src.reports.compare.real_size import Choice, RealSizeComparison
+from simdist._src.reports.figures.real_size import plot_real_size
+from simdist._src.reports.figures.time_vs_bandwidth import NEAR_MISS_OPACITY
+from simdist._src.reports.page.real_size_report import (
+    build_real_size_table,
+    choose_real_size_folder,
+    list_real_size_tables,
+)
 from simdist.errors import InputError
-from simdist.reports.compare.carried_over import CarriedOver, TrainingScale
-from simdist.reports.compare.extrapolation import FITTED
-from simdist.reports.compare.multiplier import TokenMultiplier
-from simdist.reports.compare.real_size import Choice, RealSizeComparison
-from simdist.reports.figures.real_size import plot_real_size
-from simdist.reports.figures.time_vs_bandwidth import NEAR_MISS_OPACITY
-from simdist.reports.page.real_size_report import build_real_size_table, choose_real_size_folder, list_real_size_tables
 
 RATES = (1e8, 1e9, 1e10)
 

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 from matplotlib.figure import Figure
 
-from simdist.commands.report_command import report_command
+from simdist._src.base.machine.locks import holds_lock
+from simdist._src.frontend.commands.report_command import report_command
+from simdist._src.reports.figures.report_figure import ReportFigure
+from simdist._src.reports.page import html_report, report_folder
+from simdist._src.reports.page.report_folder import add_figures, choose_report_folder, replace_report
+from simdist._src.runs.storage.output_folder import lock_folder
 from simdist.errors import InputError
-from simdist.machine.locks import holds_lock
-from simdist.reports.figures.report_figure import ReportFigure
-from simdist.reports.page import html_report, report_folder
-from simdist.reports.page.report_folder import add_figures, choose_report_folder, replace_report
-from simdist.storage.output_folder import lock_folder
 from tests.runs.resumed_runs import call
-from tests.storage.synthetic_runs import write_run
+from tests.runs.storage.synthetic_runs import write_run
 
 __all__ = ["call", "write_run"]  # fixtures
 
@@ -115,7 +115,7 @@ def test_copies_of_runs_are_made_under_the_lock(write_run, tmp_path, monkeypatch
     def refuse(paths, folder, *others, **options):
         raise InputError(f"locked: {holds_lock(folder)}")
 
-    monkeypatch.setattr("simdist.reports.simulation.report_runs.prepare_report_runs", refuse)
+    monkeypatch.setattr("simdist._src.reports.simulation.report_runs.prepare_report_runs", refuse)
     assert "locked: True" in call("report", str(write_run()), "--link", "1Gbit/s")[2]
 
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from simdist.reports.page.step_timeline import (
+from simdist._src.reports.page.step_timeline import (
     MAX_SPANS,
     MAX_WORKERS,
     build_link_graph,
     extract_timeline,
     summarize_trace,
 )
-from simdist.storage.perfetto import LINK_LOAD_KEY, WAIT_ROW
-from simdist.storage.trace_reader import TraceEvent
+from simdist._src.runs.storage.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist._src.runs.storage.trace_reader import TraceEvent
 
 
 def events(workers: int, spans: int, steps: int = 2) -> Iterator[TraceEvent]:

@@ -6,13 +6,13 @@ import numpy as np
 import pyarrow.parquet
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.compare.loss_metrics import time_to_loss
-from simdist.reports.compare.metric_targets import parse_target
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.compare.target_stops import MAX_GRID_STOPS, choose_target_stops
-from simdist.reports.page.explorer_data import build_explorer_data, describe_stop
-from simdist.reports.page.headline import build_headline_table, state_conclusion
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.compare.loss_metrics import time_to_loss
+from simdist._src.reports.compare.metric_targets import parse_target
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.compare.target_stops import MAX_GRID_STOPS, choose_target_stops
+from simdist._src.reports.page.explorer_data import build_explorer_data, describe_stop
+from simdist._src.reports.page.headline import build_headline_table, state_conclusion
 
 ALONE = 0.1 * np.arange(1, 201)
 

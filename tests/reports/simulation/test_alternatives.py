@@ -8,21 +8,21 @@ import numpy as np
 import pytest
 
 import simdist
+from simdist._src.extras.studies.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
+from simdist._src.reports.compare.comparison import Alternative, compare
+from simdist._src.reports.compare.fastest_ranges import FastestRange
+from simdist._src.reports.compare.one_site import OneSiteTimes
+from simdist._src.reports.compare.winners import _have_shared_order, list_winners, winners_hold
+from simdist._src.reports.page.headline import build_conclusion, state_conclusion
+from simdist._src.reports.page.html_report import build_report_data
+from simdist._src.reports.simulation import event_step_times, run_simulator
+from simdist._src.reports.simulation.alternatives import list_alternatives
+from simdist._src.reports.simulation.run_simulator import RunSimulator
+from simdist._src.runs.storage.run_reader import find_runs
 from simdist.errors import InputError
-from simdist.reports.compare.comparison import Alternative, compare
-from simdist.reports.compare.fastest_ranges import FastestRange
-from simdist.reports.compare.one_site import OneSiteTimes
-from simdist.reports.compare.winners import _have_shared_order, list_winners, winners_hold
-from simdist.reports.page.headline import build_conclusion, state_conclusion
-from simdist.reports.page.html_report import build_report_data
-from simdist.reports.simulation import event_step_times, run_simulator
-from simdist.reports.simulation.alternatives import list_alternatives
-from simdist.reports.simulation.run_simulator import RunSimulator
-from simdist.storage.run_reader import find_runs
-from simdist.studies.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
 from tests.reports.page.planned_runs import plan_run
-from tests.schedules.test_invariants import configure
-from tests.storage import synthetic_runs as conftest
+from tests.runs.storage import synthetic_runs as conftest
+from tests.training.schedules.test_invariants import configure
 
 write_run = conftest.write_run
 RATES = [1e6, 1e7, 1e8, 1e9, 1e10]

@@ -5,11 +5,11 @@ import math
 import pytest
 
 import simdist
-from simdist.reports.compare.loss_metrics import time_to_loss
-from simdist.reports.compare.verdict import RESOLUTION
-from simdist.reports.simulation.unsent_averages import charge_unsent_averages
-from simdist.studies.comparison import build_comparison
-from tests.schedules.test_invariants import DECODER, configure
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.compare.loss_metrics import time_to_loss
+from simdist._src.reports.compare.verdict import RESOLUTION
+from simdist._src.reports.simulation.unsent_averages import charge_unsent_averages
+from tests.training.schedules.test_invariants import DECODER, configure
 
 
 @pytest.mark.slow

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from simdist.communication.event_log import EventLog
-from simdist.planner.core import plan
-from simdist.reports.simulation import event_step_times
-from simdist.reports.simulation.event_step_times import EventStepTimes
-from simdist.reports.simulation.required_bandwidth import tabulate_utilization
-from simdist.runs.runner import run
-from simdist.runs.timing_builders import build_compute
-from simdist.scenario import Scenario
-from simdist.scenario.loading import override
-from simdist.storage.run_reader import find_runs
+from simdist._src.clock.communication.event_log import EventLog
+from simdist._src.extras.planner.core import plan
+from simdist._src.reports.simulation import event_step_times
+from simdist._src.reports.simulation.event_step_times import EventStepTimes
+from simdist._src.reports.simulation.required_bandwidth import tabulate_utilization
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.loading import override
+from simdist._src.runs.storage.run_reader import find_runs
+from simdist._src.runs.timing_builders import build_compute
 
 
 def scenario(schedule: dict[str, Any], steps: int, **changes: Any) -> Scenario:

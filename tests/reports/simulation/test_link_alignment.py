@@ -3,10 +3,10 @@
 import pytest
 
 import simdist
-from simdist.reports.simulation.link_alignment import align_link_use
-from simdist.reports.simulation.run_simulator import RunSimulator
-from simdist.studies.comparison import build_comparison
-from simdist.timing.overlap import DDP, FSDP, Dataflow, NoOverlap
+from simdist._src.clock.timing.overlap import DDP, FSDP, Dataflow, NoOverlap
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.simulation.link_alignment import align_link_use
+from simdist._src.reports.simulation.run_simulator import RunSimulator
 from tests.reports.page.planned_runs import plan_run
 
 #: Buckets that the small model fills during the backward pass.

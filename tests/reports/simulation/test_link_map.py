@@ -9,26 +9,26 @@ import numpy as np
 import pytest
 
 import simdist
-from simdist.commands import report_command
-from simdist.commands.report_command import _print_summary
-from simdist.reports.compare.budgets import find_best_losses
-from simdist.reports.compare.interpolation import interpolate_seconds
-from simdist.reports.compare.link_map import rank_links
-from simdist.reports.compare.link_surface import ACCURACY
-from simdist.reports.compare.target_stops import choose_target_stops
-from simdist.reports.compare.verdict import RESOLUTION
-from simdist.reports.figures.link_map import draw_best_by_link
-from simdist.reports.page import html_report
-from simdist.reports.page.headline import build_conclusion
-from simdist.reports.simulation import link_map
-from simdist.reports.simulation.report_runs import prepare_report_runs
-from simdist.reports.simulation.run_simulator import RunSimulator
-from simdist.runs.site_options import SiteOptions
-from simdist.settings.units import parse_time
-from simdist.studies.comparison import build_comparison, start_link_map
+from simdist._src.base.settings.units import parse_time
+from simdist._src.extras.studies.comparison import build_comparison, start_link_map
+from simdist._src.frontend.commands import report_command
+from simdist._src.frontend.commands.report_command import _print_summary
+from simdist._src.reports.compare.budgets import find_best_losses
+from simdist._src.reports.compare.interpolation import interpolate_seconds
+from simdist._src.reports.compare.link_map import rank_links
+from simdist._src.reports.compare.link_surface import ACCURACY
+from simdist._src.reports.compare.target_stops import choose_target_stops
+from simdist._src.reports.compare.verdict import RESOLUTION
+from simdist._src.reports.figures.link_map import draw_best_by_link
+from simdist._src.reports.page import html_report
+from simdist._src.reports.page.headline import build_conclusion
+from simdist._src.reports.simulation import link_map
+from simdist._src.reports.simulation.report_runs import prepare_report_runs
+from simdist._src.reports.simulation.run_simulator import RunSimulator
+from simdist._src.runs.site_options import SiteOptions
 from tests.reports.page import test_browser
 from tests.reports.page.planned_runs import plan_run, retime_to_target
-from tests.schedules.test_invariants import configure
+from tests.training.schedules.test_invariants import configure
 
 page = test_browser.page
 enter_link = test_browser.enter_link

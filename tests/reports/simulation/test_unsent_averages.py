@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 
 import simdist
-from simdist.reports.compare.loss_metrics import UNSENT_SECONDS, bytes_to_loss, time_to_loss
-from simdist.reports.compare.unsent_averages import count_unsent_bytes
-from simdist.reports.simulation.run_simulator import RunSimulator
-from simdist.reports.simulation.unsent_averages import charge_unsent_averages
+from simdist._src.extras.studies.comparison import build_comparison
+from simdist._src.reports.compare.loss_metrics import UNSENT_SECONDS, bytes_to_loss, time_to_loss
+from simdist._src.reports.compare.unsent_averages import count_unsent_bytes
+from simdist._src.reports.simulation.run_simulator import RunSimulator
+from simdist._src.reports.simulation.unsent_averages import charge_unsent_averages
 from simdist.schedules import MuLoCo
-from simdist.studies.comparison import build_comparison
-from tests.parallelism import streamed_models
-from tests.parallelism.test_streaming import describe_module
-from tests.planner.user_methods import TakingTurns
-from tests.schedules.test_invariants import CASES, MODEL, REPLICAS, SHARDS, STEPS, all_reduce, configure
+from tests.extras.planner.user_methods import TakingTurns
+from tests.training.parallelism import streamed_models
+from tests.training.parallelism.test_streaming import describe_module
+from tests.training.schedules.test_invariants import CASES, MODEL, REPLICAS, SHARDS, STEPS, all_reduce, configure
 
 RATE = 1e3
 SETTINGS = {"evaluation": {"every": 1}, "network": {"topology": "star", "bandwidth": RATE, "latency": 0}}

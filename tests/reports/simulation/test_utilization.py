@@ -16,26 +16,26 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from simdist.commands.cli import app
-from simdist.planner.core import plan
-from simdist.reports.simulation.required_bandwidth import (
+from simdist._src.clock.timing.compute.useful_work import useful_seconds
+from simdist._src.extras.planner.core import plan
+from simdist._src.frontend.commands.cli import app
+from simdist._src.reports.simulation.required_bandwidth import (
     BANDWIDTH_GRID,
     SEARCH_TOLERANCE,
     search_bandwidths,
     tabulate_utilization,
 )
-from simdist.reports.summary_tables.utilization import (
+from simdist._src.reports.summary_tables.utilization import (
     SLOWDOWN_TARGETS,
     UTILIZATION_TARGETS,
     UtilizationCurve,
     UtilizationTable,
 )
-from simdist.runs.runner import run
-from simdist.runs.timing_builders import build_compute
-from simdist.scenario import Scenario
-from simdist.scenario.loading import load, override
-from simdist.storage.run_reader import find_runs
-from simdist.timing.compute.useful_work import useful_seconds
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.loading import load, override
+from simdist._src.runs.storage.run_reader import find_runs
+from simdist._src.runs.timing_builders import build_compute
 from tests.runs.resumed_runs import keep_figures
 
 SLOW = pytest.mark.slow
@@ -302,7 +302,7 @@ def test_runs_with_the_same_ops_share_one_bandwidth_search(tmp_path: Path, monke
         priced.append(free)
         return search_bandwidths(seconds, useful, free, grid=grid)
 
-    monkeypatch.setattr("simdist.reports.simulation.required_bandwidth.search_bandwidths", counted)
+    monkeypatch.setattr("simdist._src.reports.simulation.required_bandwidth.search_bandwidths", counted)
     for lr in (0.01, 0.02):
         trained(tmp_path / "sweep" / f"{lr}", optimizer={"name": "adamw", "lr": lr})
     trained(tmp_path / "sweep" / "muon", optimizer={"name": "muon", "lr": 0.02, "auxiliary": {"lr": 0.01}})

@@ -9,8 +9,8 @@ import re
 
 import pytest
 
-from simdist.reports.compare.confidence_intervals import mean_interval
-from simdist.reports.summary_tables.base import (
+from simdist._src.reports.compare.confidence_intervals import mean_interval
+from simdist._src.reports.summary_tables.base import (
     SIZE_SCALES,
     TIME_SCALES,
     Cell,

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from simdist.reports.compare.comparison import Comparison, compare
-from simdist.reports.figures.comparison import FIGURE_BUILDERS
-from simdist.reports.figures.style import assign_styles
-from simdist.reports.summary_tables.base import Cell
-from simdist.reports.summary_tables.baseline import baseline_table
-from simdist.reports.summary_tables.comparison import winners_table
+from simdist._src.reports.compare.comparison import Comparison, compare
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.style import assign_styles
+from simdist._src.reports.summary_tables.base import Cell
+from simdist._src.reports.summary_tables.baseline import baseline_table
+from simdist._src.reports.summary_tables.comparison import winners_table
 
 RATES = (1e7, 1e8, 1e9, 1e10)
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from simdist.reports.compare.comparison import compare
-from simdist.reports.summary_tables.bottlenecks import describe_bottlenecks
+from simdist._src.reports.compare.comparison import compare
+from simdist._src.reports.summary_tables.bottlenecks import describe_bottlenecks
 
 NETWORKS = ("1 Mbit/s", "100 Gbit/s")
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from simdist.reports.summary_tables.sweep import build_sweep_tables
-from simdist.runs.sweep.naming import value_label
+from simdist._src.reports.summary_tables.sweep import build_sweep_tables
+from simdist._src.runs.sweep.naming import value_label
 
 RESULTS = {"simulated": "1.584s", "a step": "791.8ms", "computing": "1.32ms", "exposed": "790.5ms", "sent": "700.704kB"}
 

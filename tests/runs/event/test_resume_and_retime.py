@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.files.yaml_io import dump_yaml
-from simdist.runs.checkpointing import RunCheckpointer
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.runs.checkpointing import RunCheckpointer
 from tests.runs.resumed_runs import Call, call, rows, same_run, summary
 
 __all__ = ["call"]  # fixture

@@ -3,11 +3,11 @@
 import pytest
 
 import simdist
-from simdist.runs.event import record
-from simdist.scenario import Scenario
+from simdist._src.runs.event import record
+from simdist._src.runs.scenario import Scenario
 from tests.runs.event.test_resume_and_retime import settings
 from tests.runs.resumed_runs import rows
-from tests.schedules.test_invariants import assert_same_run
+from tests.training.schedules.test_invariants import assert_same_run
 
 pytestmark = pytest.mark.slow
 

@@ -4,15 +4,15 @@ import random
 
 import pytest
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp
-from simdist.communication.event_log import EventLog
-from simdist.runs.replay import bottleneck_search
-from simdist.runs.replay.bottleneck_search import BottleneckFinder
-from simdist.runs.replay.core import open_recording, replay
-from simdist.runs.timing_builders import build_link_traffic
-from simdist.scenario.overrides import override
-from simdist.scenario.timing_config import Conditions
-from tests.network.catalogue import SAMPLES
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp
+from simdist._src.clock.communication.event_log import EventLog
+from simdist._src.runs.replay import bottleneck_search
+from simdist._src.runs.replay.bottleneck_search import BottleneckFinder
+from simdist._src.runs.replay.core import open_recording, replay
+from simdist._src.runs.scenario.overrides import override
+from simdist._src.runs.scenario.timing_config import Conditions
+from simdist._src.runs.timing_builders import build_link_traffic
+from tests.clock.network.catalogue import SAMPLES
 
 MB = 10**6
 

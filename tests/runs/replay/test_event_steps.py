@@ -2,9 +2,9 @@
 
 import pytest
 
-from simdist.communication.descriptors import ReceiveOp, SendOp, SleepOp
-from simdist.communication.event_log import EventLog
-from simdist.runs.replay.events import EventSteps
+from simdist._src.clock.communication.descriptors import ReceiveOp, SendOp, SleepOp
+from simdist._src.clock.communication.event_log import EventLog
+from simdist._src.runs.replay.events import EventSteps
 
 SEND = SendOp(1, 100, "activations", "x", "fp32", "forward", False)
 RECEIVE = ReceiveOp(0, "forward")

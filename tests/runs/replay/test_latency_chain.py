@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from simdist.planner.core import plan
-from simdist.planner.model_scenarios import vary_scenario
-from simdist.planner.retiming import retime_step
-from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
+from simdist._src.extras.planner.core import plan
+from simdist._src.extras.planner.model_scenarios import vary_scenario
+from simdist._src.extras.planner.retiming import retime_step
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.overrides import override
 
 LATENCY = 10.0
 METHODS = [

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from simdist.network.max_min_fairness import Sharing
-from simdist.runs.replay import mean_period
-from simdist.runs.replay.core import open_recording, replay
-from simdist.runs.replay.recording import WORK_BUDGET, Sample
-from tests.planner.drawn_directions import write_trace
+from simdist._src.clock.network.max_min_fairness import Sharing
+from simdist._src.runs.replay import mean_period
+from simdist._src.runs.replay.core import open_recording, replay
+from simdist._src.runs.replay.recording import WORK_BUDGET, Sample
+from tests.extras.planner.drawn_directions import write_trace
 from tests.runs.replay.test_bottleneck import MB, all_reduce, build_conditions, build_log, compute
 
 #: On two workers, an all-reduce of one MB takes a second.

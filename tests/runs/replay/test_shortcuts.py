@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
-from simdist.communication.event_log import EventLog, WorkerTurn
-from simdist.engines.dry_run import MetaDescriptors
-from simdist.planner.core import SimulatorCache, plan
-from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.retiming import change_network, retime_step
-from simdist.runs.replay.bandwidth_curve import BandwidthCurve
-from simdist.runs.replay.core import open_recording, replay
-from simdist.scenario.timing_config import Conditions
-from simdist.timing.event.clock import EventClock
-from simdist.timing.step_time import StepSimulator
+from simdist._src.clock.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
+from simdist._src.clock.communication.event_log import EventLog, WorkerTurn
+from simdist._src.clock.timing.event.clock import EventClock
+from simdist._src.clock.timing.step_time import StepSimulator
+from simdist._src.engines.dry_run import MetaDescriptors
+from simdist._src.extras.planner.core import SimulatorCache, plan
+from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
+from simdist._src.extras.planner.retiming import change_network, retime_step
+from simdist._src.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist._src.runs.replay.core import open_recording, replay
+from simdist._src.runs.scenario.timing_config import Conditions
 
 UNEQUAL_BLOCKS = f"{Path(__file__).with_name('unequal_blocks.py')}:make_model"
 DECODER = {

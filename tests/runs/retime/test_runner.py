@@ -12,12 +12,12 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.commands.cli import app
-from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.runs.retime.runner import MAX_TRACED_NETWORKS, retime_run
-from simdist.runs.runner import run
-from simdist.scenario import Scenario
-from simdist.scenario.loading import override
+from simdist._src.base.files.yaml_io import dump_yaml, parse_yaml
+from simdist._src.frontend.commands.cli import app
+from simdist._src.runs.retime.runner import MAX_TRACED_NETWORKS, retime_run
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario
+from simdist._src.runs.scenario.loading import override
 from tests.runs.resumed_runs import report_quickly
 
 TIMES = ("simulated_seconds", "compute_seconds", "exposed_comm_seconds")

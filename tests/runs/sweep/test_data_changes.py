@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist._src.runs.resume import start_or_resume
+from simdist._src.runs.sweep import stored_starts
 from simdist.errors import InputError
-from simdist.runs.resume import start_or_resume
-from simdist.runs.sweep import stored_starts
 
 WORKLOAD = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "validation_batches": 1}
 

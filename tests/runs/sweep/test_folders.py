@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from simdist.commands import plan_command
-from simdist.files.yaml_io import dump_yaml, parse_yaml
-from simdist.runs import runner as running
-from simdist.runs.retime import runner as retiming
-from simdist.storage.output_folder import detect_folder_kind, lock_folder
-from simdist.storage.schemas import hash_scenario
+from simdist._src.base.files.yaml_io import dump_yaml, parse_yaml
+from simdist._src.frontend.commands import plan_command
+from simdist._src.runs import runner as running
+from simdist._src.runs.retime import runner as retiming
+from simdist._src.runs.storage.output_folder import detect_folder_kind, lock_folder
+from simdist._src.runs.storage.schemas import hash_scenario
 from tests.runs.resumed_runs import Call, call, copy_of, cut, prepared, same_run, summary
 from tests.runs.test_resume_validation import contents
 
@@ -199,8 +199,8 @@ def test_locked_sweep_folder_is_rejected(call: Call, swept: Path, tmp_path: Path
 
 @pytest.mark.slow
 def test_interrupted_multi_point_plan_resumes(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from simdist.commands import plan_command
-    from simdist.planner import core
+    from simdist._src.extras.planner import core
+    from simdist._src.frontend.commands import plan_command
 
     made = []
 
@@ -242,7 +242,7 @@ def test_full_disk_during_plan_raises_an_input_error(
 def test_interrupted_retime_does_not_block_later_commands(
     call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from simdist.runs.retime import runner as retiming
+    from simdist._src.runs.retime import runner as retiming
 
     run, over = swept / "seed=0", "--over=network.bandwidth=1Mbit/s,2Mbit/s"
 

@@ -3,12 +3,12 @@
 import pytest
 
 from simdist import Scenario, Sweep
+from simdist._src.extras.planner.model_replacement import build_plan_points
+from simdist._src.runs.scenario.loading import extend_sweep, load_sweep
+from simdist._src.runs.storage.run_reader import find_runs
+from simdist._src.runs.sweep.global_batch import describe_growing_batch
+from simdist._src.runs.sweep.runner import expand_sweep
 from simdist.errors import InputError
-from simdist.planner.model_replacement import build_plan_points
-from simdist.runs.sweep.global_batch import describe_growing_batch
-from simdist.runs.sweep.runner import expand_sweep
-from simdist.scenario.loading import extend_sweep, load_sweep
-from simdist.storage.run_reader import find_runs
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture

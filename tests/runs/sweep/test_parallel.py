@@ -13,17 +13,17 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from simdist.commands.cli import app
-from simdist.files.remote import list_local_files
-from simdist.files.yaml_io import dump_yaml
+from simdist._src.base.files.remote import list_local_files
+from simdist._src.base.files.yaml_io import dump_yaml
+from simdist._src.extras.studies.early_stopping import DivergenceStopper
+from simdist._src.frontend.commands.cli import app
+from simdist._src.runs.observers import SweepObserver
+from simdist._src.runs.resume import resume_locked
+from simdist._src.runs.runner import run
+from simdist._src.runs.scenario import Scenario, Sweep
+from simdist._src.runs.sweep.parallel import make_parallel_launcher
+from simdist._src.runs.sweep.runner import expand_sweep, run_or_resume_point
 from simdist.ray.cluster import keep_connected
-from simdist.runs.observers import SweepObserver
-from simdist.runs.resume import resume_locked
-from simdist.runs.runner import run
-from simdist.runs.sweep.parallel import make_parallel_launcher
-from simdist.runs.sweep.runner import expand_sweep, run_or_resume_point
-from simdist.scenario import Scenario, Sweep
-from simdist.studies.early_stopping import DivergenceStopper
 
 Call = Callable[..., tuple[int, str, str]]
 
@@ -157,8 +157,8 @@ def test_a_cluster_that_does_not_answer_is_refused_before_anything_is_written(ca
 
 
 def test_stacked_points_are_told_that_they_share_out_the_cores(call: Call, tmp_path: Path) -> None:
-    from simdist.runs.sweep.parallel import collect_parallel_warnings
-    from simdist.scenario import Scenario
+    from simdist._src.runs.scenario import Scenario
+    from simdist._src.runs.sweep.parallel import collect_parallel_warnings
 
     stacked, threaded = ({**SCENARIO, "engine": {"name": "stacked", **more}} for more in ({}, {"threads": 1}))
     assert collect_parallel_warnings([Scenario.from_dict(threaded), Scenario.from_dict(SCENARIO)]) == []

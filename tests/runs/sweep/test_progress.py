@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from simdist.runs.sweep.progress import SweepProgress, _TimeLeft
+from simdist._src.runs.sweep.progress import SweepProgress, _TimeLeft
 
 
 def test_runs_are_counted_and_the_rest_is_told(

@@ -1,8 +1,8 @@
 """The order of ``network.regions`` places the workers, so it distinguishes two scenarios."""
 
 import simdist
-from simdist.runs.sweep.runner import diff_saved_scenario
-from simdist.storage.config_diff import diff_configs
+from simdist._src.runs.storage.config_diff import diff_configs
+from simdist._src.runs.sweep.runner import diff_saved_scenario
 
 LATENCIES = [[None, "5ms", "6ms"], ["5ms", None, "9ms"], ["6ms", "9ms", None]]
 

@@ -5,13 +5,13 @@ import re
 import pytest
 
 from simdist import Scenario, StudySettings, Sweep
-from simdist.runs.builders import build_task
-from simdist.runs.observers import SweepObserver
-from simdist.runs.sweep import speed_hint
-from simdist.runs.sweep.launcher import open_launcher
-from simdist.runs.sweep.runner import run_sweep
-from simdist.scenario.stacking import suggest_stacking
-from simdist.studies.study import run_study
+from simdist._src.extras.studies.study import run_study
+from simdist._src.runs.builders import build_task
+from simdist._src.runs.observers import SweepObserver
+from simdist._src.runs.scenario.stacking import suggest_stacking
+from simdist._src.runs.sweep import speed_hint
+from simdist._src.runs.sweep.launcher import open_launcher
+from simdist._src.runs.sweep.runner import run_sweep
 
 STACKED = "--engine stacked"
 BLOCK = "--set engine.block=stacked"

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 import simdist
+from simdist._src.base.files.yaml_io import parse_yaml
+from simdist._src.extras.studies.study import run_study
 from simdist.errors import InputError
-from simdist.files.yaml_io import parse_yaml
-from simdist.studies.study import run_study
-from tests.api.test_notebooks import cell
+from tests.extras.studies.test_study import SCENARIO, Listening, study
+from tests.frontend.api.test_notebooks import cell
 from tests.runs import test_user_code as notebook
 from tests.runs.resumed_runs import call
 from tests.runs.test_resume_validation import contents
-from tests.studies.test_study import SCENARIO, Listening, study
 
 __all__ = ["call", "cell"]  # fixtures
 

@@ -14,8 +14,8 @@ from analysis.findings.encodings.design import TUNING_SEED
 from analysis.findings.ladder.train import tune_method
 from scenarios import encoded_optimizers
 from simdist import StudySettings, TuningSettings
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 #: One worker per site has the same batch as four, and trains faster.
 _JOB = {

@@ -13,7 +13,7 @@ from statistics import fmean, geometric_mean
 from analysis.findings.published_curves.conventions import design
 from analysis.findings.published_curves.curves import Curve, read_curves
 from analysis.findings.published_curves.published import CITED, DION_NU, compare_curves
-from simdist.files.formats.markdown import format_markdown_table
+from simdist._src.base.files.formats.markdown import format_markdown_table
 
 HERE = Path(__file__).parent
 #: The published value of each signature, by divisor.

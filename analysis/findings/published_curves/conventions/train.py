@@ -12,8 +12,8 @@ from pathlib import Path
 from analysis.findings.ladder.train import tune_method
 from analysis.findings.published_curves.conventions import design
 from analysis.findings.published_curves.curves import train_series
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 

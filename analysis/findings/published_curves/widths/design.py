@@ -8,7 +8,7 @@ from analysis.findings.ladder.train import tune_method
 from analysis.findings.published_curves.conventions import design as conventions
 from analysis.findings.published_curves.conventions.train import HERE as CONVENTIONS_FOLDER
 from simdist import StudySettings, TuningSettings
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
 
 #: The first width is that of the study of conventions, whose runs it reuses.
 WIDTHS = (48, 96, 192)

@@ -23,8 +23,8 @@ from analysis.findings.ladder.train import append_rows, read_rows, tune_method
 from analysis.findings.published_curves.conventions import design as conventions
 from analysis.findings.published_curves.curves import Curve, read_curves
 from analysis.findings.published_curves.widths import design
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 TABLE = HERE / "finished.csv"

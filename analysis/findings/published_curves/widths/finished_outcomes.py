@@ -21,8 +21,8 @@ from analysis.findings.published_curves.widths.finished import (
     read_curve,
     read_final_losses,
 )
-from simdist.files.formats.csv_writer import write_csv
-from simdist.files.formats.markdown import format_markdown_table
+from simdist._src.base.files.formats.csv_writer import write_csv
+from simdist._src.base.files.formats.markdown import format_markdown_table
 
 ERRORS = HERE / "reading_errors.csv"
 #: Orth-Dion's loss after its 420 steps, and Muon's after half of them.

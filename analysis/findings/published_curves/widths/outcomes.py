@@ -15,8 +15,8 @@ from analysis.findings.published_curves.conventions import design as conventions
 from analysis.findings.published_curves.curves import read_curves
 from analysis.findings.published_curves.published import CITED
 from analysis.findings.published_curves.widths import design
-from simdist.files.formats.markdown import format_markdown_table
-from simdist.reports.compare.multiplier import TokenMultiplier
+from simdist._src.base.files.formats.markdown import format_markdown_table
+from simdist._src.reports.compare.multiplier import TokenMultiplier
 
 HERE = Path(__file__).parent
 #: The published multipliers by divisor, for the loss that Muon has after each share of its run.

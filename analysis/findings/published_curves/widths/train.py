@@ -13,8 +13,8 @@ from analysis.findings.ladder.train import tune_method
 from analysis.findings.published_curves.conventions import design as conventions
 from analysis.findings.published_curves.curves import train_series
 from analysis.findings.published_curves.widths import design
-from simdist.scenario.overrides import override
-from simdist.studies.rungs import expand_rungs
+from simdist._src.extras.studies.rungs import expand_rungs
+from simdist._src.runs.scenario.overrides import override
 
 HERE = Path(__file__).parent
 

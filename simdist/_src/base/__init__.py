@@ -1,0 +1,1 @@
+"""Settings and registries, errors, processes and locks, and readers of users' files."""

@@ -1,0 +1,1 @@
+"""Bytes and simulated time, computed from records without tensors."""

@@ -1,0 +1,1 @@
+"""Simulation of how long compute and communication take, from operation sizes and FLOP counts, without tensors."""

@@ -1,0 +1,1 @@
+"""Ray integration: actors that each host several simulated workers, and tasks. No other package uses Ray directly."""

@@ -1,0 +1,1 @@
+"""Methods of other papers. The core's registries name them by strings, and import them on first use."""

@@ -1,0 +1,1 @@
+"""Gradient compression, robust aggregation and attacks of other papers."""

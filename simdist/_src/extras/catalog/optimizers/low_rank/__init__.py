@@ -1,0 +1,1 @@
+"""Rank control that only the catalog's low-rank optimizers use."""

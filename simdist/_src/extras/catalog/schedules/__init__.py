@@ -1,0 +1,1 @@
+"""Synchronization schedules of other papers."""

@@ -1,0 +1,1 @@
+"""Asynchronous, compressed and verified pipelines."""

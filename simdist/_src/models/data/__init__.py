@@ -1,0 +1,1 @@
+"""Training data: text corpora, token files and user datasets."""

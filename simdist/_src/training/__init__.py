@@ -1,0 +1,1 @@
+"""Optimizers, gradient aggregation, sharding, and the schedules that decide when workers communicate."""

@@ -1,0 +1,1 @@
+"""Pipeline parallelism: splitting a model into stages, and the passes and messages of one stage."""

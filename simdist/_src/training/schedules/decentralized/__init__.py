@@ -1,0 +1,1 @@
+"""The graphs of peers in decentralized training."""

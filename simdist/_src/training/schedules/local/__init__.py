@@ -1,0 +1,1 @@
+"""Local-update schedules, in which replicas train independently between synchronizations."""

@@ -1,5 +1,0 @@
-"""Fixtures of these tests."""
-
-from tests.storage.synthetic_runs import write_run
-
-__all__ = ["write_run"]
