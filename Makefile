@@ -24,7 +24,6 @@ DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 LATEST ?= build/latest
 LATEST_TESTS ?= tests/training/parallelism/test_real_*.py tests/training/parallelism/test_fsdp_streams.py \
 	tests/training/parallelism/test_memory_model.py tests/engines/ipc tests/extras/real_jobs tests/extras/launcher tests/engines/ray
-SLOW := -m slow --seconds-per-test 1.5
 
 # One thread per process: the processes share few cores, and sums must not depend on the thread count.
 export OMP_NUM_THREADS ?= 1
@@ -34,7 +33,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install install-runtime demo test test-changed test-selection test-slow test-all test-gpu test-mutations test-torchtitan test-launcher-versions test-latest install-latest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-changed test-slow test-all test-gpu test-mutations test-torchtitan test-launcher-versions test-latest install-latest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -69,8 +68,8 @@ demo: $(RUNTIME) ## train, retime and plot bandwidth against convergence (ARGS="
 test: $(STAMP) ## run the quick test suite (under five minutes on two cores)
 	$(PYTEST) $(DURATIONS)
 
-test-slow: $(STAMP) ## run the expensive tests, and as many further cases of each test as CI has time for
-	$(PYTEST) $(DURATIONS) $(SLOW)
+test-slow: $(STAMP) ## run the tests that are marked slow
+	$(PYTEST) $(DURATIONS) -m slow
 
 SINCE ?= HEAD
 
@@ -78,13 +77,7 @@ test-changed: $(STAMP) ## run the tests of both suites that the changes since a 
 	@files=$$($(BIN)/python -m tests.changed_tests "$(SINCE)") && \
 		if [ -n "$$files" ]; then $(PYTEST) -m "not (gpu or root or bench)" $$files; else echo "No test is affected."; fi
 
-test-selection: $(STAMP) ## choose the quick suite again, from coverage and durations (not in CI)
-	test -d build/coverage || $(BIN)/python -m pip install --quiet --target build/coverage coverage==7.18.1
-	rm -rf build/selection
-	PYTHONPATH="$(CURDIR)/build/coverage" $(PYTEST) $(DURATIONS) -p tests.quick_selection
-	$(BIN)/python -m tests.quick_selection
-
-test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (about an hour; not in CI)
+test-all: $(STAMP) ## run both suites with the cases that `cover` markers leave out (hours; not in CI)
 	$(PYTEST) --all-cases -m "not (gpu or root or bench)"
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
@@ -113,7 +106,7 @@ test-launcher-versions: $(STAMP) ## run the tests of the launcher and simdist.op
 
 test-latest: install-latest ## test the newest versions that pyproject.toml allows (not in CI)
 	$(subst $(BIN),$(LATEST)/bin,$(PYTEST)); quick=$$?; \
-		$(subst $(BIN),$(LATEST)/bin,$(PYTEST)) $(SLOW) $(LATEST_TESTS) && exit $$quick
+		$(subst $(BIN),$(LATEST)/bin,$(PYTEST)) -m slow $(LATEST_TESTS) && exit $$quick
 
 # This has no stamp, because new releases appear without a change here.
 install-latest:

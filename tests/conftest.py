@@ -29,8 +29,7 @@ from hypothesis import settings  # noqa: E402
 from simdist._src.base.machine.gc_control import freeze_objects  # noqa: E402
 from simdist._src.engines.ray.embedded import stop_embedded, stop_instance  # noqa: E402
 from tests.base.files.offline_stores import register_offline_stores  # noqa: E402
-from tests.sampling import defer_external_cases, find_redundant_cases, mark_unsampled_as_slow  # noqa: E402
-from tests.time_budget import find_cases_over_budget, read_durations  # noqa: E402
+from tests.sampling import find_uncovered_cases, release_quick_cases  # noqa: E402
 from tests.warm_python import WARM_PYTHON, WarmPython  # noqa: E402
 
 torch.set_num_threads(1)
@@ -48,8 +47,7 @@ _ENVIRONMENT = dict(os.environ)
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that select cases and overwrite the recorded runs in tests/history."""
-    parser.addoption("--all-cases", action="store_true", help="run whole parameter grids and the exhaustive cases")
-    parser.addoption("--seconds-per-test", type=float, help="run only the slow cases of a test that fit into this time")
+    parser.addoption("--all-cases", action="store_true", help="also run the cases that `cover` markers leave out")
     parser.addoption("--rewrite-history", action="store_true", help="overwrite the recorded runs in tests/history")
 
 
@@ -75,20 +73,14 @@ def pytest_collection_finish() -> None:
 _on_ray: set[Path] = set()
 
 
-def _deselect(config: pytest.Config, items: list[pytest.Item], unwanted: set[pytest.Item]) -> None:
-    unwanted = defer_external_cases(unwanted)
-    config.hook.pytest_deselected(items=list(unwanted))
-    items[:] = [item for item in items if item not in unwanted]
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     """Sample parameter grids before ``-m`` deselects tests, then move the files that share a Ray to the front."""
     if not config.getoption("--all-cases"):
-        _deselect(config, items, find_redundant_cases(items))
-    mark_unsampled_as_slow(items)
-    if (budget := config.getoption("--seconds-per-test")) is not None:
-        _deselect(config, items, find_cases_over_budget(items, budget, read_durations()))
+        uncovered = find_uncovered_cases(items)
+        config.hook.pytest_deselected(items=list(uncovered))
+        items[:] = [item for item in items if item not in uncovered]
+    release_quick_cases(items)
     yield
     _on_ray.update(item.path for item in items if "cluster" in getattr(item, "fixturenames", ()))
     items.sort(key=lambda item: item.path not in _on_ray)

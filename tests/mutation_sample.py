@@ -8,8 +8,6 @@ of the package's lines that are newer than that commit.
 The quick suite runs once to find the test files that execute each sampled line, and each mutant then runs against those
 files, in a copy of the working tree. A mutant whose tests time out does not count as caught. Only reading can tell
 whether a survivor is equivalent to the original.
-
-With ``--deferred``, the survivors also run against the tests in ``deferred.txt``, to show what deferring them costs.
 """
 
 import argparse
@@ -30,8 +28,6 @@ from queue import Queue
 from typing import NamedTuple
 
 import pytest
-
-from tests.sampling import DEFERRED, DEFERRED_FILE
 
 ROOT = Path(__file__).parents[1]
 SOURCE = ROOT / "simdist" / "_src"
@@ -220,24 +216,6 @@ def rank_tests(file, counts, sources):
     return sorted(importers | set(counts), key=measure_closeness, reverse=True)
 
 
-def restore_deferred(tree):
-    """Return the deferred tests of a copy of the working tree to its quick suite."""
-    (tree / DEFERRED_FILE.relative_to(ROOT)).write_text("")
-
-
-def try_deferred(survivors, trees, pool):
-    """Return the failures of each survivor in the deferred tests of its test files. This changes the ``trees``."""
-    print("The survivors, against the deferred tests:", flush=True)
-    for tree in trees.queue:
-        restore_deferred(tree)
-
-    def try_survivor(mutant, files):
-        tests = [test for file in files for test in sorted(DEFERRED) if test.startswith(f"{file}::")]
-        return try_mutant(mutant, tests, trees)
-
-    return list(pool.map(try_survivor, survivors, survivors.values()))
-
-
 def try_mutant(mutant, tests, trees):
     """Run tests or test files against a mutant until one fails, print the verdict, and return the failures."""
     tree = trees.get()
@@ -270,7 +248,6 @@ def main():
     scope.add_argument("--areas", nargs="+", choices=packages, default=list(AREAS))
     scope.add_argument("--since", metavar="COMMIT")
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--deferred", action="store_true")
     args = parser.parse_args()
     pools = {"new": list_new_lines(args.since)} if args.since else {area: list_lines(area) for area in args.areas}
     sample = []
@@ -284,19 +261,13 @@ def main():
         for job in range(args.jobs):
             trees.put(copy_tree(Path(folder, str(job))))
         probed = copy_tree(Path(folder, "probed"))
-        if args.deferred:
-            restore_deferred(probed)
         tests = find_tests(probed, sample, parallel)
         results = list(pool.map(lambda mutant, own: try_mutant(mutant, own, trees), sample, tests))
-        survivors = {mutant: own for mutant, own, result in zip(sample, tests, results, strict=True) if not result}
-        late_results = try_deferred(survivors, trees, pool) if args.deferred else []
-        catchers = sorted({test for failures in results + late_results for test in failures})
+        catchers = sorted({test for failures in results for test in failures})
         if catchers and (broken := run_tests(trees.get(), [*parallel, *catchers])):
             sys.exit(f"These tests also fail without a mutation: {', '.join(broken)}")
     caught = Counter(mutant.file.parts[2] for mutant, result in zip(sample, results, strict=True) if result)
     print(f"Caught {caught.total()} of {totals.total()}:", ", ".join(f"{x} {caught[x]}/{totals[x]}" for x in totals))
-    if args.deferred:
-        print(f"The deferred tests catch {sum(map(bool, late_results))} more.")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
-"""Choose the test cases of each suite.
+"""Choose the test cases of each suite, from the markers beside each test alone.
 
-A grid of three or more ``parametrize`` markers keeps enough cases to use every pair of parameter values.
-``@pytest.mark.cover(2)`` does the same for a grid that one marker lists, and ``cover(1)`` keeps only enough cases to
-use every value. ``@pytest.mark.exhaustive`` leaves out a costly test or case that is a variant of another, and
-``exhaustive(keep=["muon"])`` all cases but those whose ID matches one of these regular expressions.
-``@pytest.mark.limit(n)`` then keeps n cases of a costly test.
-``pytest --all-cases`` runs everything. A test with ``@pytest.mark.external`` loses no case: the others become slow.
+``cover`` says which cases run at all, unless pytest gets ``--all-cases``:
 
-Of the kept cases, ``@pytest.mark.sample(n)`` gives ``make test`` n that cover as many values and pairs as they can.
-``make test-slow`` runs the others, and the tests in ``deferred.txt`` (see ``quick_selection.py``), within
-the seconds that ``time_budget.py`` gives each test.
+- ``cover(n)`` keeps n cases, which use as many parameter values and pairs of values as they can. ``cover(0)`` leaves
+  out a test or a single case.
+- ``cover("values")`` and ``cover("pairs")`` keep enough cases to use every value, or every pair of values.
+- ``cover(ids=[...])`` chooses only among the cases whose ID matches one of these regular expressions.
+
+``slow`` moves a test or a case from ``make test`` to ``make test-slow``. ``slow(quick=n)`` leaves n cases behind.
+
+``external`` marks a comparison with code or measurements that we did not write. ``cover`` never leaves one out.
 """
 
 import heapq
@@ -18,13 +18,12 @@ import zlib
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from itertools import combinations, count
-from pathlib import Path
 
 import pytest
 
-_NOT_QUICK = ("slow", "gpu", "root", "bench")
-DEFERRED_FILE = Path(__file__).with_name("deferred.txt")
-DEFERRED = set(DEFERRED_FILE.read_text("utf-8").splitlines())
+#: A case with one of these markers needs more than CI has, and is in neither suite.
+_REQUIREMENTS = ("gpu", "root", "bench")
+_STRENGTHS = {"values": 1, "pairs": 2}
 
 
 def choose_cases(cases: Sequence[tuple[Hashable, ...]], limit: int | None = None) -> set[int]:
@@ -65,26 +64,19 @@ def cover_cases(cases: Sequence[tuple[Hashable, ...]], strength: int) -> set[int
     return next(set(chosen) for chosen in samples if {value for i in chosen for value in enumerate(cases[i])} == values)
 
 
-def defer_external_cases(cases: set[pytest.Item]) -> set[pytest.Item]:
-    """Mark the comparisons with outside references among ``cases`` as slow, and return the other cases."""
-    external = {case for case in cases if case.get_closest_marker("external")}
-    for case in external:
-        case.add_marker(pytest.mark.slow)
-    return cases - external
-
-
-def find_redundant_cases(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases that the markers leave out without ``--all-cases``."""
-    redundant = {item for item in items if _is_exhaustive(item)}
-    for cases in group_by_test([item for item in items if item not in redundant]):
-        marker = cases[0].get_closest_marker("cover")
-        if marker or len([*cases[0].iter_markers("parametrize")]) >= 3:
-            chosen = cover_cases(_identify(cases), marker.args[0] if marker else 2)
-            redundant |= {case for index, case in enumerate(cases) if index not in chosen}
-    for cases in group_by_test([item for item in items if item not in redundant]):
-        if marker := cases[0].get_closest_marker("limit"):
-            redundant |= {*cases} - limit_cases(cases, *marker.args)
-    return redundant
+def find_uncovered_cases(items: Sequence[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases that their ``cover`` markers leave out."""
+    marked = [item for item in items if item.get_closest_marker("cover") and not _has_marker(item, "external")]
+    kept = set()
+    for cases in _group_by_test([item for item in marked if _is_eligible(item)]):
+        match cases[0].get_closest_marker("cover").args:
+            case ():
+                kept.update(cases)
+            case (str(strength),):
+                kept.update(cases[index] for index in cover_cases(_identify(cases), _STRENGTHS[strength]))
+            case (limit,):
+                kept.update(limit_cases(cases, limit))
+    return {item for item in marked if item not in kept and not _has_marker(item, *_REQUIREMENTS)}
 
 
 def limit_cases(cases: list[pytest.Function], limit: int) -> set[pytest.Function]:
@@ -99,29 +91,31 @@ def limit_cases(cases: list[pytest.Function], limit: int) -> set[pytest.Function
     return {cases[index] for index in choose_cases(keys, limit)}
 
 
-def mark_unsampled_as_slow(items: Sequence[pytest.Item]) -> None:
-    """Mark the cases outside each test's sample as slow. Cases that need a GPU or root are in neither suite."""
-    for item in items:
-        if item.nodeid.partition("[")[0] in DEFERRED and not any(map(item.get_closest_marker, _NOT_QUICK)):
-            item.add_marker(pytest.mark.slow)
-    for cases in group_by_test([item for item in items if not any(map(item.get_closest_marker, _NOT_QUICK))]):
-        if marker := cases[0].get_closest_marker("sample"):
-            chosen = choose_cases(_identify(cases), *marker.args)
-            for index, case in enumerate(cases):
-                if index not in chosen:
-                    case.add_marker(pytest.mark.slow)
+def release_quick_cases(items: Sequence[pytest.Item]) -> None:
+    """Remove the marker ``slow(quick=n)`` from n cases of each test, among those that have no other ``slow``."""
+    shared = [item for item in items if all(marker.kwargs for marker in item.iter_markers("slow"))]
+    for cases in _group_by_test([item for item in shared if _has_marker(item, "slow")]):
+        marker = cases[0].get_closest_marker("slow")
+        for index in choose_cases(_identify(cases), marker.kwargs["quick"]):
+            cases[index].own_markers.remove(marker)
 
 
-def _is_exhaustive(item: pytest.Item) -> bool:
-    marker = item.get_closest_marker("exhaustive")
-    return marker is not None and not any(re.search(one, item.callspec.id) for one in marker.kwargs.get("keep", ()))
+def _has_marker(item: pytest.Item, *names: str) -> bool:
+    return any(map(item.get_closest_marker, names))
 
 
-def group_by_test(items: Sequence[pytest.Item]) -> list[list[pytest.Function]]:
-    """Return the cases of each parametrized test."""
+def _is_eligible(item: pytest.Item) -> bool:
+    return all(
+        marker.args != (0,) and any(re.search(pattern, item.callspec.id) for pattern in marker.kwargs.get("ids", [""]))
+        for marker in item.iter_markers("cover")
+    )
+
+
+def _group_by_test(items: Sequence[pytest.Item]) -> list[list[pytest.Function]]:
+    """Return the cases of each parametrized test that the suites can run."""
     tests = defaultdict(list)
     for item in items:
-        if hasattr(item, "callspec"):
+        if not _has_marker(item, *_REQUIREMENTS):
             tests[item.nodeid.partition("[")[0]].append(item)
     return list(tests.values())
 

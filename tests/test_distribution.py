@@ -21,6 +21,7 @@ from simdist._src.base.files.yaml_io import parse_yaml
 ROOT = Path(__file__).parents[1]
 
 
+@pytest.mark.slow
 def test_extras_are_those_of_this_project_wherever_they_are_named() -> None:
     """Else pip would install a stranger's package."""
     files = [ROOT / "pyproject.toml", ROOT / "README.md", *ROOT.glob("simdist/**/*.py"), *ROOT.glob("docs/*.md")]

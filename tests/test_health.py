@@ -34,6 +34,7 @@ def test_the_package_requires_the_python_that_make_installs() -> None:
     assert f'requires-python = ">={python},' in PROJECT
 
 
+@pytest.mark.slow
 def test_direct_dependencies_are_pinned() -> None:
     wanted = [Requirement(text) for text in re.findall(r'"([A-Za-z][\w.-]*(?:>=[\d.]+)?)",?', dependencies())]
     assert len(wanted) > 15
@@ -55,7 +56,7 @@ def dependencies() -> str:
     return re.sub(r'"simdist-testbed\[.*?\]"', "", PROJECT[start : PROJECT.index("[project.scripts]")])
 
 
-@pytest.mark.sample(30)
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md"])
 def test_cited_paths_exist(page: str) -> None:
     cited = re.findall(r"`((?:simdist|tests|scenarios|docs|analysis)/[\w./]*)`", (ROOT / page).read_text("utf-8"))

@@ -4,9 +4,12 @@ import gc
 import sys
 from types import SimpleNamespace
 
+import pytest
+
 from simdist._src.base.settings import registry
 
 
+@pytest.mark.slow
 def test_user_files_are_listed_while_another_thread_imports(tmp_path, monkeypatch):
     """The callback of a garbage collection stands for a tracker's thread, which may run between any two statements."""
     monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__=str(tmp_path / "script.py")))

@@ -45,6 +45,7 @@ def test_every_method_gives_its_paper_and_bytes():
     assert [cls for cls, text in entries.items() if "**Bytes:**" not in text] == []
 
 
+@pytest.mark.slow
 def test_every_method_names_its_tests_and_only_commits_that_they_record():
     recorded = (DOCS.parent / "tests/training/optimizers/recorded_outputs.py").read_text("utf-8")
     for cls in [*METHODS, *list_classes(ATTACK, NOISE)]:
@@ -54,6 +55,7 @@ def test_every_method_names_its_tests_and_only_commits_that_they_record():
         assert all(commit in tests + recorded for commit in re.findall(r"\b[0-9a-f]{7}\b", claim)), cls
 
 
+@pytest.mark.slow
 def test_every_setting_is_documented():
     classes = {Scenario, *METHODS, *list_classes(*(kind for *_, kind in COMPONENT_CHAPTERS))}
     assert [(cls.__name__, key.name) for cls in classes for key in describe_settings(cls) if not key.meaning] == []
@@ -63,6 +65,7 @@ def test_weight_decay_defaults_to_zero():
     assert {cls.model_fields["weight_decay"].default for cls in list_classes(OPTIMIZER)} == {0.0}
 
 
+@pytest.mark.slow
 def test_keys_without_effect_exist():
     keys = {key.name for key in describe_settings(Scenario)} | {key.partition("=")[0] for key in scenario_keys()}
     assert NO_EFFECT_CONDITIONS.keys() <= {*keys, "schedule.outer"}

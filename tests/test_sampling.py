@@ -2,7 +2,9 @@
 
 from itertools import combinations, product
 
-from tests.sampling import choose_cases, cover_cases, find_redundant_cases, mark_unsampled_as_slow
+import pytest
+
+from tests.sampling import choose_cases, cover_cases, find_uncovered_cases, release_quick_cases
 from tests.slowest_files import sum_by_file
 
 GRID = list(product(range(6), "abcd", "xyz", (False, True)))
@@ -38,7 +40,8 @@ import pytest
 
 each = lambda name: pytest.mark.parametrize(name, range(3))
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover("pairs")
 @each("a")
 @each("b")
 @each("c")
@@ -48,25 +51,38 @@ def test_grid(a, b, c): pass
 @each("b")
 def test_pairs(a, b): pass
 
-@pytest.mark.exhaustive(keep=["^1$"])
+@pytest.mark.cover(ids=["^1$"])
 @each("a")
 def test_kept(a): pass
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_variant(): pass
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("method", ["a 1", "a 2", "a 3", "a 4", "b", "c 1", "c 2"])
 def test_limited(method): pass
+
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover("values")
+@pytest.mark.parametrize(
+    "a", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("slow", "external", "gpu")]
+    + [pytest.param("left out", marks=pytest.mark.cover(0))]
+)
+def test_own_markers(a): pass
+
+@pytest.mark.external
+@pytest.mark.cover(0)
+def test_external(): pass
 """
 
 
+@pytest.mark.slow
 def test_markers_select_the_cases_of_each_suite(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n sample\n exhaustive\n limit\n slow")
+    pytester.makeini("[pytest]\nmarkers =\n cover\n external\n gpu\n slow")
     items = pytester.getitems(MARKED)
-    redundant = find_redundant_cases(items)
+    redundant = find_uncovered_cases(items)
     kept = [item for item in items if item not in redundant]
-    mark_unsampled_as_slow(kept)
+    release_quick_cases(kept)
     grid = [item for item in kept if item.originalname == "test_grid"]
     assert len(grid) < 14
     assert collect_pairs(tuple(item.callspec.params.values()) for item in grid) == collect_pairs(
@@ -76,6 +92,9 @@ def test_markers_select_the_cases_of_each_suite(pytester):
     assert sum(item.originalname == "test_pairs" for item in kept) == 9
     assert [item.name for item in kept if item.originalname in ("test_kept", "test_variant")] == ["test_kept[1]"]
     assert [item.callspec.id[0] for item in kept if item.originalname == "test_limited"] == ["a", "b", "c"]
+    own = {item.callspec.id: not item.get_closest_marker("slow") for item in kept if "own_markers" in item.name}
+    assert own == {"slow": False, "external": True, "gpu": False}
+    assert kept[-1].name == "test_external"
 
 
 def test_durations_add_up_by_file_over_reports(tmp_path):

@@ -111,6 +111,7 @@ def test_readme_scenarios_exist() -> None:
     assert SMALLER.keys() <= {file.stem for file in FILES}
 
 
+@pytest.mark.slow
 @each
 def test_scenario_has_a_usage_docstring_and_is_short(file: Path) -> None:
     text = file.read_text()
@@ -120,7 +121,8 @@ def test_scenario_has_a_usage_docstring_and_is_short(file: Path) -> None:
     assert len(text.splitlines()) <= 110
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(6)
 @each
 def test_scenario_passes_check_and_round_trips_through_yaml(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = load_scenario(str(file))
@@ -133,6 +135,7 @@ def test_scenario_passes_check_and_round_trips_through_yaml(file: Path, capsys: 
         assert [point.scenario for point in expand_sweep(again)] == [point.scenario for point in expand_sweep(both)]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @each
 def test_scenario_runs_on_each_local_engine(file: Path, tmp_path: Path) -> None:
@@ -148,13 +151,14 @@ def test_scenario_runs_on_each_local_engine(file: Path, tmp_path: Path) -> None:
         assert stacked["final_val_loss"] == pytest.approx(inline["final_val_loss"], rel=1e-4)
 
 
+@pytest.mark.slow
 @each
 def test_scenario_is_runnable_as_a_script(file: Path) -> None:
     last = ast.unparse(ast.parse(file.read_text()).body[-1])
     assert last.startswith("if __name__ == '__main__':\n    simdist.main(")
 
 
-@pytest.mark.exhaustive  # the test of `simdist demo` runs the same sweep
+@pytest.mark.cover(0)  # the test of `simdist demo` runs the same sweep
 @pytest.mark.slow
 def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     file = HERE / "bandwidth_vs_convergence.py"
@@ -177,6 +181,7 @@ def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> 
     assert names == {"grouped_adamw", "muon", "dion", "orth_dion"}
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("file", [file for file in FILES if "def study()" in file.read_text()], ids=lambda f: f.stem)
 def test_full_and_quick_studies_build_their_candidates(file: Path) -> None:
@@ -195,7 +200,7 @@ def test_one_option_extends_scaling_to_1024_workers_at_the_same_global_batch(mon
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_saved_scenario_reproduces_the_run_in_another_process(tmp_path: Path) -> None:
     """In another process and another folder: the file is found by the path that was saved."""
     file = HERE / "custom_optimizer.py"
@@ -219,7 +224,7 @@ def test_saved_scenario_reproduces_the_run_in_another_process(tmp_path: Path) ->
     assert str(file) in saved[0]
 
 
-@pytest.mark.limit(1)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 @each_custom
@@ -230,6 +235,7 @@ def test_ray_equals_inline(file: Path, tmp_path: Path) -> None:
         assert inline[key] == there[key], key
 
 
+@pytest.mark.slow
 def test_custom_optimizer_norm_is_recorded_in_the_ledger(tmp_path: Path) -> None:
     """Four bytes per matrix, as the file says."""
     import pyarrow.parquet as pq
@@ -246,7 +252,7 @@ def test_custom_optimizer_norm_is_recorded_in_the_ledger(tmp_path: Path) -> None
         assert row["payload_bytes"] == 4 * len(names.split("+"))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("rank", "matrices"), [(2, 4), (6, 3)], ids=["factors", "gradients"])
 def test_custom_orth_dion_equals_the_built_in_one(tmp_path: Path, rank: int, matrices: int) -> None:
     """The last shard has a padding row. At rank 6, the factors are larger than the gradient."""

@@ -9,6 +9,7 @@ import pytest
 from analysis.fidelity.nccl_tests.autoparallel import LONG, differences, seconds
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     ("op", "size", "servers", "microseconds"),
@@ -28,6 +29,7 @@ def test_it_says_what_their_code_says(op: str, size: int, servers: int, microsec
     assert seconds(op, size, servers) * 1e6 == pytest.approx(microseconds, rel=2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("servers", [1, 2, 8])
 @pytest.mark.parametrize("op", ["all_gather", "reduce_scatter", "all_reduce", "all_to_all"])

@@ -70,6 +70,7 @@ def test_warm_up_counts_as_one_time_cost_not_step_time() -> None:
     assert one_time_seconds(sample) == 10.0 + 4.0 + 1.0
 
 
+@pytest.mark.slow
 def test_sides_are_measured_in_turns_in_fresh_processes(tmp_path: Path) -> None:
     log = tmp_path / "log"
     code = "import os; open({!r}, 'a').write('{} ' + str(os.getpid()) + '\\n'); " + said(step_seconds=[1.0])
@@ -81,6 +82,7 @@ def test_sides_are_measured_in_turns_in_fresh_processes(tmp_path: Path) -> None:
     assert [sorted(round_) for round_ in found["rounds"]] == [["a", "b"]] * 3
 
 
+@pytest.mark.slow
 def test_a_slow_side_is_sampled_in_the_first_round_only() -> None:
     code = "import json, os; print(json.dumps({'process': os.getpid()}))"
     first, second = SILENT.measure(a_case(script("slow", code, once=True), script("fast", code)))["rounds"]
@@ -97,6 +99,7 @@ def test_ratios_pair_samples_by_round() -> None:
     assert finding["metrics"] == {"Step": {"unit": "s", "values": [8.0, 2.0], "ratios": [2.0, 2.0]}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("losses", [[5.0, 4.1], [5.0, float("nan")], []])
 def test_side_with_different_losses_fails(losses: list[float]) -> None:
     sides = [script(name, said(losses=own)) for name, own in (("a", [5.0, 4.0]), ("b", losses), ("c", [5.0, 4.001]))]
@@ -105,6 +108,7 @@ def test_side_with_different_losses_fails(losses: list[float]) -> None:
     assert list(found["rounds"][0]) == ["a", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "reason"), [("sys.exit", "exit status 1"), ("print", "no JSON")])
 def test_output_of_a_failed_side_is_printed_but_not_stored(call: str, reason: str) -> None:
     printed: list[str] = []
@@ -141,6 +145,7 @@ def _alive(process: int) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_summed_memory_includes_all_descendants_and_counts_shared_pages_once() -> None:
     """A child fills 100 MB and forks twice. Then each of the three fills 30 MB of its own."""
@@ -156,6 +161,7 @@ def test_summed_memory_includes_all_descendants_and_counts_shared_pages_once() -
         assert 190e6 < sum_descendant_pss(root.pid) < 230e6
 
 
+@pytest.mark.slow
 def test_tuning_runs_once_and_passes_its_arguments(tmp_path: Path) -> None:
     log = tmp_path / "log"
     choice = ("-c", f"open({str(log)!r}, 'a').write('x'); " + said(arguments=["7"]))
@@ -165,6 +171,7 @@ def test_tuning_runs_once_and_passes_its_arguments(tmp_path: Path) -> None:
     assert log.read_text() == "x"
 
 
+@pytest.mark.slow
 def test_sides_of_a_case_are_unique_and_described() -> None:
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
@@ -182,6 +189,7 @@ def test_no_command_is_measured_twice() -> None:
     assert len(commands) == len(set(commands))
 
 
+@pytest.mark.slow
 def test_page_shows_the_saved_results_of_every_case() -> None:
     """Run ``python -m analysis.benchmarks --report`` to update the page."""
     page = "".join(one.read_text("utf-8") for one in PAGES)
@@ -194,6 +202,7 @@ def test_page_shows_the_saved_results_of_every_case() -> None:
     assert re.findall(r'["= ]/\w+/', saved) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "values", "ratios", "cell"),
     [
@@ -234,6 +243,7 @@ def test_client_sampling_is_seeded_per_round() -> None:
     assert one == federated_data.players(1).tolist()
 
 
+@pytest.mark.slow
 def test_the_plain_orth_dion_trains_as_the_emulated_one() -> None:
     rule = ("optimizer.name=orth_dion", "optimizer.lr=1e-3", "optimizer.rank=4")
     scenario = load_scenario(str(HERE / "sides" / "decoder.py"), [*TINY, *rule, "mesh.shards=4", "steps=3"])
@@ -269,6 +279,7 @@ def test_the_peer_of_the_gpu_benchmark_trains_as_simdist_does(method: str, monke
     assert emulated["replica_bytes"] == {"Orth-Dion": 4 * 7680, "Streaming Muon": 2 * 4 * 15984}.get(method, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Orth-Dion", "top-k"])
 def test_state_bytes_equal_the_closed_form(method: str) -> None:
     sides = scaling.error_feedback_sides(QUICK)
@@ -302,6 +313,7 @@ def test_report_option_writes_page_and_figure_from_saved_results(tmp_path: Path)
     assert (tmp_path / "overhead.png").stat().st_size > 5000
 
 
+@pytest.mark.slow
 def test_full_run_saves_each_case_and_continues_after_failures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     benchmarks.save(tmp_path, {"quick": False, "cases": {"stale": {}, "last": {}}})
     cases = {
@@ -316,6 +328,7 @@ def test_full_run_saves_each_case_and_continues_after_failures(tmp_path: Path, m
     assert list(saved["last"]["rounds"][0]["reads"]["cases"]) == ["exits", "lacks_metric"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -346,6 +359,7 @@ def test_only_option_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest
     assert re.search("`some`.*another.*`gpu`", describe_hardware(cases), re.DOTALL)
 
 
+@pytest.mark.slow
 def test_rows_option_replaces_only_the_matching_rows(tmp_path, monkeypatch):
     case = timed_case()
     other = replace(case.questions[0], what="other row", side="unneeded")

@@ -31,6 +31,7 @@ def read(name: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAUNCHER)
 def test_rays_launcher_accepts_its_files(name: str) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
@@ -43,6 +44,7 @@ def test_rays_launcher_accepts_its_files(name: str) -> None:
         validate_config({**prepared, "max_worker": 2})
 
 
+@pytest.mark.slow
 def test_aws_nodes_name_their_image_and_only_workers_have_gpus():
     config = read("aws.yaml")
     types = config["available_node_types"]
@@ -52,6 +54,7 @@ def test_aws_nodes_name_their_image_and_only_workers_have_gpus():
         assert ("NVIDIA" in node["node_config"]["ImageId"]) == ("GPU" in node["resources"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "gpu"), [("on_premise.yaml", True), ("aws.yaml", False), ("aws.yaml", True)])
 def test_setup_can_be_repeated_and_puts_ray_on_the_login_path(name, gpu, tmp_path):
     """Run the head's setup, including Ray's defaults, with only stand-in programs on the PATH."""
@@ -78,6 +81,7 @@ def test_setup_can_be_repeated_and_puts_ray_on_the_login_path(name, gpu, tmp_pat
     assert (tmp_path / ".bashrc").read_text().count("\n") == 1
 
 
+@pytest.mark.slow
 def test_the_job_matches_its_schema():
     job = read("rayjob.yaml")
     jsonschema.validate(job, RAYJOB)
@@ -104,6 +108,7 @@ def test_the_schema_is_a_subset_of_kuberays():
     jsonschema.Draft202012Validator(schema).validate(read("rayjob.yaml"))
 
 
+@pytest.mark.slow
 def test_kuberay_submits_the_whole_entrypoint():
     """KubeRay pastes the entrypoint unquoted after ``ray job submit --`` in a shell script."""
     entrypoint = read("rayjob.yaml")["spec"]["entrypoint"]
@@ -118,6 +123,7 @@ def test_the_commands_and_the_pods_name_one_version_of_the_image():
     assert len({*re.findall(r"simdist:(\d[\d.]*)", (HERE / "rayjob.yaml").read_text("utf-8"))}) == 1
 
 
+@pytest.mark.slow
 def test_each_worker_group_has_room_for_the_actors():
     job = read("rayjob.yaml")
     assert (job["apiVersion"], job["kind"]) == ("ray.io/v1", "RayJob")
@@ -141,6 +147,7 @@ def test_the_image_gets_only_the_files_of_a_wheel():
     assert copied == {"LICENSE", "README.md", "constraints.txt", "hatch_build.py", "pyproject.toml", "simdist", *forced}
 
 
+@pytest.mark.slow
 def test_all_nodes_have_the_ray_that_is_tested() -> None:
     tested = version("ray")
     pinned = re.search(r"^ray==(.*)$", (HERE.parents[1] / "constraints.txt").read_text("utf-8"), re.MULTILINE)
@@ -159,6 +166,7 @@ def commands(name: str) -> list[list[str]]:
     return [shlex.split(found) for found in re.findall(r"(simdist (?:run|sweep) .*)", joined)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*LAUNCHER, "rayjob.yaml"])
 def test_the_commands_shown_are_ones_that_simdist_understands(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -182,6 +190,7 @@ def test_the_commands_shown_are_ones_that_simdist_understands(
     assert "Protocol not known: nonsense" in message, message
 
 
+@pytest.mark.slow
 def test_the_slurm_job_can_be_repeated(tmp_path, monkeypatch):
     from simdist._src.frontend.commands.cli import app
 

@@ -9,6 +9,7 @@ from analysis.fidelity.crossover.compare import compare_times, compare_winners, 
 FIRST, SECOND, THIRD = METHODS
 
 
+@pytest.mark.slow
 def test_a_measured_time_follows_the_later_host_and_is_interpolated(tmp_path):
     link = Link(10)
     turns = {"host": [0, 1, 0, 1], "step": [10, 10, 20, 20], "forward": [1, 2, 6, 3], "backward": 1, "optimizer": 1}
@@ -19,6 +20,7 @@ def test_a_measured_time_follows_the_later_host_and_is_interpolated(tmp_path):
     assert (times.measured.item(), times.error.item()) == pytest.approx((4 + 8 / 4, 0.5))
 
 
+@pytest.mark.slow
 def test_crossovers_and_winners_of_hyperbolas():
     times = pd.DataFrame(
         {"link": rate, "delay": 0, "rate": rate, "method": method, "predicted": fixed + sent / rate, "measured": fixed}

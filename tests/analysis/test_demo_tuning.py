@@ -11,7 +11,7 @@ from simdist._src.runs.scenario.overrides import override
 from simdist._src.runs.sweep.runner import expand_sweep
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("label", demo.METHODS)
 def test_method_has_its_best_trial(label):
     scenario = override(demo.scenario(), demo.METHODS[label])

@@ -47,6 +47,7 @@ def test_example_gives_muloco_its_tuned_settings():
     assert override(scenario, tune_muloco()).to_dict() == scenario.to_dict()
 
 
+@pytest.mark.slow
 def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
     baseline, *others = (measure_loss(TRIALS, Trial(*run)) for run in encoded_optimizers.RUNS)
     assert baseline > max(others) + 5 * design.TOLERANCE
@@ -61,6 +62,7 @@ def test_page_lists_the_losses_of_the_trials():
         assert cells == [f"{losses[trial]:.3f}" if trial in losses else "not run" for trial in trials]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", encoded_optimizers.BEST)
 def test_one_codec_encodes_all_that_crosses_the_slow_link(method):
     scenario = design.build_scenario(Trial(method, 4, 1.5))

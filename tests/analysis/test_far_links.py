@@ -14,6 +14,7 @@ from analysis.fidelity.far_links.predict import predictions
 from analysis.fidelity.real_links.links import Hosts
 
 
+@pytest.mark.slow
 def test_every_case_was_measured() -> None:
     measured = read()
     assert {found.case for found in measured} == set(all_cases())
@@ -29,6 +30,7 @@ def test_measurements_survive_their_file(tmp_path: Path) -> None:
     assert read(tmp_path / "none.csv") == []
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_committed_errors_are_what_the_simulator_says_now() -> None:
     """Some of each part; ``make fidelity`` writes all of them anew."""
@@ -38,6 +40,7 @@ def test_committed_errors_are_what_the_simulator_says_now() -> None:
         assert one.error == pytest.approx(committed[tuple(map(str, one.measured.case))], abs=2e-4), one.measured.case
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("part", ["all-to-all", "exchange of two, isend first", "1 ms", "10 ms", "20 ms"])
 def test_what_gloo_s_words_cost_is_known(part: str) -> None:

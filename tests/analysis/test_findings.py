@@ -45,7 +45,8 @@ def test_every_number_of_the_page_is_in_the_tables() -> None:
     assert not [line for line in PAGE.splitlines() if re.match(r"\|.*( s|bit/s) \|$", line) and line not in TABLES]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("name", studies.STUDIES)
 def test_each_study_is_the_one_whose_results_are_there(name: str) -> None:
     study, found = studies.STUDIES[name](), recompute.final(name)
@@ -92,6 +93,7 @@ def test_collected_tables_match_the_runs_and_require_all_seeds(tmp_path: Path) -
         collect.collect(tmp_path / "study", tmp_path / "tables")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["losses", "parts", "seconds"])
 def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "large").mkdir()
@@ -102,7 +104,7 @@ def test_a_table_with_a_hole_gives_no_means(name: str, tmp_path: Path, monkeypat
         recompute.read.__wrapped__("large", name)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [1.6, 1.7, 1.9])
 def test_the_map_says_what_the_tables_say(target: float) -> None:
     """Both are computed apart."""
@@ -121,7 +123,7 @@ def test_the_figure_is_drawn_from_the_tables(tmp_path) -> None:
     assert (tmp_path / "time_vs_bandwidth.png").is_file()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 def test_steps_still_take_what_the_tables_say() -> None:
     study = studies.large()

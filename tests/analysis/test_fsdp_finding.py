@@ -7,6 +7,7 @@ import pytest
 from analysis.findings.fsdp import design, figures, train
 
 
+@pytest.mark.slow
 def test_a_method_takes_its_fastest_encoding_that_every_seed_reaches():
     curves = {(4, "A", 16, 0): [3, 1], (4, "A", 16, 1): [3, 2], (4, "A", 4, 0): [3, 1], (4, "A", 4, 1): [3, 2.5]}
     losses = pd.DataFrame(curves, index=["10", "20"]).T.rename_axis(["shards", "method", "bits", "seed"])
@@ -17,6 +18,7 @@ def test_a_method_takes_its_fastest_encoding_that_every_seed_reaches():
     assert figures.measure_times(losses, steps, 8, 1.5).loc["A", "10"] == np.inf
 
 
+@pytest.mark.slow
 def test_no_low_rank_method_is_faster_than_all_to_all_muon():
     losses, steps = figures.read_tables()
     targets = figures.list_targets(losses)

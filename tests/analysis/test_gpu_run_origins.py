@@ -29,6 +29,7 @@ SIMUMAX = """| case | real ms | real alloc GiB |
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reader", "text", "count", "expected"),
     [

@@ -11,6 +11,7 @@ from simdist._src.runs.scenario.overrides import override
 from tests.runs.test_wire_schedule import make_scenario
 
 
+@pytest.mark.slow
 def test_every_arm_has_the_same_tokens_and_synchronizes_at_its_interval():
     for arm in design.build_arms().values():
         scenario = override(design.build_base(arm), arm.settings)
@@ -18,6 +19,7 @@ def test_every_arm_has_the_same_tokens_and_synchronizes_at_its_interval():
         assert scenario.schedule.cycle * scenario.accumulate == arm.interval
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"accumulate": 12}, {"schedule": {"name": "diloco", "every": 12}}], ids=str)
 def test_a_short_run_gives_the_time_and_bytes_of_a_long_one(tmp_path, changes):
@@ -40,6 +42,7 @@ def test_the_front_names_the_fastest_arm_at_each_bandwidth():
     ]
 
 
+@pytest.mark.slow
 def test_finished_arms_are_bracketed_and_tabulated_with_the_reused_ones():
     results = outcomes.read_results(HERE)
     assert results.tuning[results.tuning.chosen].not_bracketed.isna().all()

@@ -16,6 +16,7 @@ from simdist._src.runs.scenario.overrides import override
 from simdist._src.runs.storage.tuning_file import read_tunings
 
 
+@pytest.mark.slow
 def test_training_in_parts_gives_the_trials_and_losses_of_the_whole_study(tmp_path, monkeypatch):
     base = {
         "steps": 4,
@@ -78,6 +79,7 @@ def test_multipliers_from_the_table_equal_those_of_a_report(tmp_path):
     assert outcomes.measure_multipliers(losses, study.model_copy(update={"seeds": (0, 1)})) == {}
 
 
+@pytest.mark.slow
 def test_the_finding_quotes_the_stored_multipliers():
     losses = pd.read_csv(outcomes.HERE / "losses.csv")
     rungs = [f"width={width},hidden={3 * width}" for width in design.WIDTHS]
@@ -110,6 +112,7 @@ def test_a_band_holds_if_it_contains_a_measured_multiplier(value, bound, holds):
     assert outcomes.check_bands({"16-bit DiLoCo": TokenMultiplier(value, bound=bound)}) == {"16-bit DiLoCo": holds}
 
 
+@pytest.mark.slow
 def test_plans_take_the_largest_finished_rung_with_their_sites(monkeypatch):
     study = design.study()
     study = study.model_copy(update={"methods": dict([*study.methods.items()][:3]), "tuning": None, "seeds": (0,)})

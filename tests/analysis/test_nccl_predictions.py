@@ -13,6 +13,7 @@ from analysis.fidelity.nccl_tests.published import DATA, Table, read
 TABLES = {table.name: table for table in read()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "servers_have", "gigabytes_a_card"),
     [
@@ -46,6 +47,7 @@ def test_tables_that_cannot_be_predicted_say_why() -> None:
     assert sum(why_not(table) is None for table in TABLES.values()) >= 60
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     "table",

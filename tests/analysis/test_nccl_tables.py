@@ -12,6 +12,7 @@ from simdist.errors import InputError
 LINE = "nccl-tests-309-2-servers,65536,33.84,1.94,3.63,33.08,1.98,3.71\n"
 
 
+@pytest.mark.slow
 def test_the_tables_cover_what_they_are_to_judge() -> None:
     judges = [table for table in read() if table.is_judge]
     assert {table.operation for table in judges} == {"all_reduce", "all_gather", "reduce_scatter", "alltoall"}
@@ -20,6 +21,7 @@ def test_the_tables_cover_what_they_are_to_judge() -> None:
     assert all(table.facts["source"].startswith("https://") for table in read())
 
 
+@pytest.mark.slow
 def test_a_bandwidth_is_read_in_bytes_a_second() -> None:
     """By hand: 1 GiB in 4,484.9 us among 16 GPUs."""
     (table,) = (table for table in read() if table.name == "nccl-tests-309-2-servers")
@@ -28,7 +30,7 @@ def test_a_bandwidth_is_read_in_bytes_a_second() -> None:
     assert row.out_of_place.bus_bytes_s == pytest.approx(2**30 / 4484.9e-6 * 15 / 8, rel=1e-4)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("right", "wrong", "told"),
     [
@@ -51,6 +53,7 @@ def test_typing_errors_are_found(tmp_path: Path, right: str, wrong: str, told: s
         read(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_key_that_nobody_reads_is_refused(tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text((DATA / "rows.csv").read_text())
     (tmp_path / "tables.yaml").write_text((DATA / "tables.yaml").read_text().replace("  nvlink: 2", "  nvlinks: 2"))

@@ -17,6 +17,7 @@ from simdist._src.worker.codecs import codec_named, codecs
 PAGE = Path(__file__).parents[2] / "analysis/fidelity/published/README.md"
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_estimates_are_near_what_was_measured() -> None:
     rows = published()

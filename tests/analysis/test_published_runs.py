@@ -25,6 +25,7 @@ from simdist._src.extras.planner.step_range import HIGH, LOW
 TABLES = list(tables())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=lambda table: str(table.title))
 def test_a_table_says_where_it_is_from_and_its_runs_are_scenarios(table: Table) -> None:
     assert " at " in table.source or table.source.startswith("https://")
@@ -62,6 +63,7 @@ def test_margins_attribute_errors_to_the_part_that_dominates_the_step() -> None:
     assert fit_margins([*light, *bound, *between]) == ((-0.13, 0.0), (0.25, 0.5))
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_models_have_as_many_parameters_as_published() -> None:
     known = {table.parameters: table for table in TABLES if table.parameters is not None}

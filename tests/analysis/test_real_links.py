@@ -31,6 +31,7 @@ def measurement(case: Case, **changed: object) -> Measurement:
     return plain._replace(**changed)
 
 
+@pytest.mark.slow
 def test_every_case_was_measured() -> None:
     """No case is left out but by the stated rule."""
     measured = read(MEASURED)
@@ -63,6 +64,7 @@ def test_a_message_takes_its_frames_and_the_overhead() -> None:
     assert ahead.seconds == pytest.approx(plain.seconds - 0.001, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "acknowledgements"), [(2, 0), (3, 33), (8, 33)])
 def test_rings_share_their_links_with_acknowledgements(members: int, acknowledgements: int) -> None:
     """Between two hosts they ride on the data that goes the other way."""
@@ -73,6 +75,7 @@ def test_rings_share_their_links_with_acknowledgements(members: int, acknowledge
     assert sum(found.frame_bytes) == pytest.approx(members * chunks * (1514 + acknowledgements), rel=5e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 8])
 @pytest.mark.parametrize("rate", [20e6, 500e6])
 def test_buckets_hold_a_piece(count: int, rate: float) -> None:

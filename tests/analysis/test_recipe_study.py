@@ -15,6 +15,7 @@ from simdist._src.extras.planner.model_scenarios import build_plan_scenarios
 from simdist._src.runs.scenario.overrides import override
 
 
+@pytest.mark.slow
 def test_arms_are_distinct_and_follow_their_parents():
     base = design.build_study(design.BASELINE, {}).base
     seen = {}
@@ -24,6 +25,7 @@ def test_arms_are_distinct_and_follow_their_parents():
     assert len(set(seen.values())) == 28
 
 
+@pytest.mark.slow
 def test_quantized_muon_is_treated_like_the_best_recipe():
     arms = design.build_arms()
     endings = outcomes.summarize_endings(outcomes.StudyResults.read(HERE).runs)
@@ -37,6 +39,7 @@ def test_quantized_muon_is_treated_like_the_best_recipe():
     assert override(study.base, study.methods[label]).optimizer.form == "gather"  # no updates cross the link
 
 
+@pytest.mark.slow
 def test_front_and_times_leave_out_a_method_that_diverges_on_one_seed():
     methods = {"AdamW": (4.0, 8), "Muon": (3.5, 8), "Orth-Dion": (3.75, 2), "unstable": (1.0, 1)}
     rows = [
@@ -53,6 +56,7 @@ def test_front_and_times_leave_out_a_method_that_diverges_on_one_seed():
     assert times.loc[1].to_dict() == pytest.approx({"AdamW": 18, "Muon": 13.5, "Orth-Dion": 5.25, outcomes.ALONE: 3})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rival", "expected"),
     [(6, "from 25 Mbit/s"), (1, "never"), (1000, "always"), (None, "always"), ([103, 13, 2, 2], "below 18 Mbit/s")],
@@ -71,6 +75,7 @@ def test_tables_and_figure_are_built_from_the_csv_files(tmp_path):
     assert (tmp_path / "figure.png").stat().st_size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["llama3.2-1b", "llama3-8b"])
 def test_rankings_adapt_the_best_recipe_to_the_tables(model):
     """``tests/pages/test_measured_settings.py`` compares all other settings."""

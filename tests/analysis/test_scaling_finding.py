@@ -11,6 +11,7 @@ from tests.pages.blocks import ROOT
 NETWORKS = (("20us", 10), ("20us", 1000), ("20us", 100_000), ("30ms", 10))
 
 
+@pytest.mark.slow
 def test_the_page_quotes_the_stored_leads():
     leads = outcomes.average_leads(outcomes.measure_leads(*outcomes.read_tables(outcomes.HERE)))
     page = (ROOT / "docs/findings/scaling.md").read_text()

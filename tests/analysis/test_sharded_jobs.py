@@ -1,15 +1,19 @@
 """The analysis of the held-out sharded jobs, on values that can be checked by hand."""
 
+import pytest
+
 from analysis.fidelity.sharded_jobs.__main__ import HERE, MARKER, PAGE
 from analysis.fidelity.sharded_jobs.cases import CASES
 from analysis.fidelity.sharded_jobs.compare import read_steps, render_results
 from simdist._src.base.files.yaml_io import dump_yaml
 
 
+@pytest.mark.slow
 def test_the_page_shows_the_committed_results():
     assert PAGE.read_text("utf-8").split(MARKER)[1].strip() == render_results(read_steps(HERE / "data"))
 
 
+@pytest.mark.slow
 def test_errors_and_crossovers_of_hyperbolas(tmp_path):
     for case in CASES:
         assert "|" not in render_results(read_steps(tmp_path, CASES[:1]))

@@ -41,6 +41,7 @@ def test_each_recipe_has_its_own_results() -> None:
         assert cells == endings[label]
 
 
+@pytest.mark.slow
 def test_the_interval_study_runs_the_best_recipe() -> None:
     assert find_best_recipe() == BEST_RECIPE
 

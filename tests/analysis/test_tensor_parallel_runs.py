@@ -9,6 +9,7 @@ from simdist._src.extras.planner.core import plan
 from simdist._src.runs.scenario.loading import override
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_the_stored_errors_cover_the_published_runs_and_match_the_docs():
     stored = pd.read_csv(ERRORS)

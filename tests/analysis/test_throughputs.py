@@ -34,6 +34,7 @@ def test_compute_is_taken_from_the_first_run_and_the_network_is_judged() -> None
     assert found.error == pytest.approx(0, abs=2e-3)
 
 
+@pytest.mark.slow
 def test_every_published_run_but_the_first_of_its_series_is_in_the_table() -> None:
     published = parse_yaml((HERE / "published.yaml").read_text("utf-8"), "published.yaml")
     runs = [(series["series"], str(gpus)) for series in published for gpus in list(series["tokens_a_second"])[1:]]

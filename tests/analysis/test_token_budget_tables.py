@@ -15,6 +15,7 @@ def test_tables_and_figure_are_built_from_the_csv_files(tmp_path):
     assert (tmp_path / "token_budgets.png").stat().st_size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("alone", "expected"), [(6, 2.5e7), (1, math.inf), (1000, 0)])
 def test_break_even_solves_compute_plus_bits_over_bandwidth(alone, expected):
     seconds = pd.Series({rate: 2 + 1e8 / rate for rate in (1e6, 1e7, 1e8, 1e9)})

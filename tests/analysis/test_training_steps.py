@@ -64,6 +64,7 @@ def test_order_is_kendalls() -> None:
     assert not order_kept([predicted(0.3, 1.0), predicted(-0.3, 1.5)])
 
 
+@pytest.mark.slow
 def test_what_is_committed_is_whole() -> None:
     cases = read_cases()
     assert all(case.complete for case in cases)
@@ -81,7 +82,7 @@ def test_rows_fit_the_headings() -> None:
     assert len(cells(predicted(0.0))) == len(HEADINGS)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 def test_launching_the_script_gives_the_committed_prediction(monkeypatch: pytest.MonkeyPatch) -> None:
     """PowerSGD starts in the third step, so its FLOPs must stay out of the passes that the profile describes."""

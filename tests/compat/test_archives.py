@@ -48,6 +48,7 @@ def test_neither_an_archive_nor_a_folder_is_overwritten_by_mistake(tmp_path):
     assert read_files(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind"), [("../outside", tarfile.REGTYPE), ("{}/outside", tarfile.REGTYPE), ("outside", tarfile.SYMTYPE)]
 )

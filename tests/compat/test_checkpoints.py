@@ -68,7 +68,7 @@ def assert_kept_steps(steps, stored, release):
     pd.testing.assert_frame_equal(steps[stored.columns][:INTERRUPT_AT], stored, check_exact=True)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CHECKPOINTED)
 def test_resume_continues_from_saved_state(case, tmp_path):
     run = copy_run(case, tmp_path)
@@ -100,7 +100,7 @@ def test_resume_reaches_the_released_bytes_and_time(name, release, tmp_path):
         assert {key: summary[key] for key in totals} == pytest.approx(totals, rel=1e-9)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("case", "changes"),
     [
@@ -117,7 +117,8 @@ def test_resume_on_another_mesh(case, changes, tmp_path):
     assert_original_losses(run)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("release", LATER_RELEASES[1:])
 def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, monkeypatch):
     run = copy_run(f"{release}/zero1-recipe", tmp_path)
@@ -131,7 +132,7 @@ def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, m
     assert steps.train_loss.tolist() == pytest.approx(read_json(run / "losses.json"), rel=1e-8)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("release", LATER_RELEASES[6:])
 @pytest.mark.parametrize("name", LAYOUT_RUNS)
 def test_resume_keeps_the_layouts_of_the_weights(name, release, tmp_path):
@@ -141,6 +142,7 @@ def test_resume_keeps_the_layouts_of_the_weights(name, release, tmp_path):
     assert_original_losses(run)
 
 
+@pytest.mark.slow
 def test_event_driven_run_without_checkpoint_restarts(tmp_path):
     run = copy_run("b096ffa/async_server", tmp_path)
     assert not (run / "checkpoints").exists()
@@ -170,7 +172,7 @@ def test_changed_optimizer_keeps_parameters_and_says_so(tmp_path, capsys):
     assert "matrices.0" in capsys.readouterr().err
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["demo-ddp", "sparseloco", "subspace"])
 def test_corrected_method_resumes_and_records_the_revision(name, tmp_path, capsys):
     run = copy_run(f"57853e25/{name}", tmp_path)

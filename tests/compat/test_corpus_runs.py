@@ -33,7 +33,7 @@ def assert_released_results(run, stored):
     assert run.summary["sent_bytes_total"] == read_json(stored / "totals.json")["sent_bytes_total"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("name", CORPUS_RUNS)
 def test_resume_reaches_the_released_losses_and_bytes(folder):
     assert_released_results(simdist.resume(folder, progress=False), folder)

@@ -101,13 +101,14 @@ def snapshot(folder, pattern="*"):
 
 def mark_folder(release, kind):
     is_quick = (release, kind) in (("b096ffa", "events"), ("02774dd4", "sweep"))
-    marks = [] if release in REPORTED_FOR.get(kind, REVISIONS) else [pytest.mark.exhaustive]
+    marks = [] if release in REPORTED_FOR.get(kind, REVISIONS) else [pytest.mark.cover(0)]
     return pytest.param(release, kind, marks=marks if is_quick else [*marks, pytest.mark.slow])
 
 
 each_folder = pytest.mark.parametrize(("release", "kind"), [mark_folder(*folder) for folder in FOLDERS])
 
 
+@pytest.mark.slow
 @each_folder
 @pytest.mark.usefixtures("cli")
 @pytest.mark.filterwarnings("ignore:compute.profile. measured on a CPU")  # the stored plans simulate a GPU
@@ -129,6 +130,7 @@ def test_load_and_retime(release, kind):
             assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
 
 
+@pytest.mark.cover(4)
 @each_folder
 @pytest.mark.filterwarnings("ignore:compute.profile. measured on a CPU")
 def test_report(cli, kind):
@@ -151,7 +153,8 @@ def assert_same_timing(folder, stored):
         pandas.testing.assert_frame_equal(actual, expected, rtol=1e-9, atol=1e-15)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @since_ninth_release
 @pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED, *CLUSTER_RUNS])
 def test_retiming_repeats_the_stored_times(cli, kind):
@@ -165,6 +168,7 @@ def test_retiming_repeats_the_stored_times(cli, kind):
         assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path(kind, "retimed/bandwidth=10Mbit-s"))
 
 
+@pytest.mark.slow
 @since_ninth_release
 def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
     assert simdist.load("dataflow").summary["hidden_comm_seconds_per_step"] > 0
@@ -173,6 +177,7 @@ def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
     assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path("dataflow/retimed/bandwidth=10Mbit-s"))
 
 
+@pytest.mark.slow
 @since_ninth_release
 def test_retiming_repeats_the_stored_times_of_unequal_chunks_and_owners(cli):
     cli("retime uneven --over=network.bandwidth=1Gbit/s,10Mbit/s,1Mbit/s --out=new")
@@ -246,6 +251,7 @@ def test_extended_sweep_keeps_its_global_batch(cli):
     assert [run.summary["global_batch"] for run in simdist.load("scaling")] == [32] * 3
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @since_ninth_release
 @pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
@@ -284,7 +290,7 @@ def test_retiming_says_once_if_it_uses_another_timing_model_and_keeps_the_stored
     assert before.items() < snapshot("ranks").items()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @each_release
 def test_reading_changes_no_file(cli):
     before = snapshot(".")
@@ -295,6 +301,8 @@ def test_reading_changes_no_file(cli):
     assert snapshot(".") == before
 
 
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @each_release
 def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     cli("retime run --set=network.bandwidth=1Mbit/s")
@@ -304,9 +312,9 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     assert len(compare([Path("run")]).timings.panel_bandwidths()) == 3
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(ids=["^(run|events)-", "^plan-(b096ffa|13781ea2)"])
 @each_release
-@pytest.mark.exhaustive(keep=["^(run|events)-", "^plan-(b096ffa|13781ea2)"])
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_only_changed_defaults_are_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
@@ -317,7 +325,8 @@ def test_only_changed_defaults_are_differences(cli, release, kind):
     assert is_noted == (REVISIONS[release] != NUMERICS_REVISION and kind != "plan")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(5)
 @each_release
 def test_new_key_with_another_value_is_a_difference(cli, call, release):
     cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
@@ -327,9 +336,9 @@ def test_new_key_with_another_value_is_a_difference(cli, call, release):
     assert "accumulate" in errors
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(ids=["^run-", "b096ffa", "13781ea2"])
 @each_release
-@pytest.mark.exhaustive(keep=["^run-", "b096ffa", "13781ea2"])
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_has_the_stored_settings_and_warns_of_other_numerics(cli, release, source):
     shutil.copy("run/scenario.yaml", "copy.yaml")
@@ -342,6 +351,7 @@ def test_rerun_has_the_stored_settings_and_warns_of_other_numerics(cli, release,
         assert new == pytest.approx(stored, rel=1e-5)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "release"), [*product(["sweep"], RELEASES), *product(["tiny.yaml"], RELEASES[4:])])
 def test_repeat_and_extend_sweep(cli, release, source):
@@ -384,7 +394,8 @@ def test_a_repeated_sweep_gives_new_runs_the_stored_defaults_unless_they_are_giv
         assert (status, "evaluation.every 0, now 'auto'" in errors) == (2, True)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @since_third_release
 @pytest.mark.parametrize("kind", SCHEDULE_RUNS)
 def test_rerun_repeats_the_stored_results(cli, release, kind):
@@ -396,6 +407,7 @@ def test_rerun_repeats_the_stored_results(cli, release, kind):
         assert list(new.steps[column]) == pytest.approx(list(stored.steps[column]), rel=1e-5)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.slow
 @since_sixth_release
@@ -424,7 +436,7 @@ def test_rerun_of_a_launch_asks_for_its_masked_argument_and_is_the_same_method(c
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_host")
 @pytest.mark.parametrize("release", RELEASES[2:5])
-@pytest.mark.limit(1)
+@pytest.mark.cover(1)
 @pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
@@ -439,7 +451,7 @@ def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_m
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["ranking"])
+@pytest.mark.cover(1, ids=["ranking"])
 @since_sixth_release
 @pytest.mark.parametrize("kind", ["ranking", "unequal"])
 def test_saved_ranking_is_planned_again_with_the_stored_batches_and_bytes(cli, kind):
@@ -462,6 +474,7 @@ REPLACED_ROWS = {
 }
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @since_sixth_release
 def test_new_ranking_has_the_rows_and_fields_of_a_saved_one(cli):
@@ -475,7 +488,8 @@ def test_new_ranking_has_the_rows_and_fields_of_a_saved_one(cli):
         assert row.keys() <= rows[REPLACED_ROWS.get(label, label)].keys()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @since_third_release
 @pytest.mark.parametrize("kind", ["link", "cluster"])
 def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
@@ -503,6 +517,7 @@ def rename_methods():
     Path("tiny_study.yaml").write_text(text)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::simdist._src.runs.storage.numerics.NumericsWarning")
 @pytest.mark.parametrize(
@@ -531,6 +546,7 @@ def test_renamed_method_with_outdated_tuned_values_is_rejected(cli, call):
     assert "runs/Orth-Dion,seed=0" in errors
 
 
+@pytest.mark.slow
 @second_release
 @pytest.mark.parametrize(
     "command",
@@ -550,6 +566,7 @@ def test_newer_format_is_rejected_unchanged(cli, call, command):
     assert snapshot(".") == before
 
 
+@pytest.mark.slow
 @second_release
 def test_new_folders_record_format_and_revision(cli):
     cli("run tiny.yaml --quiet --out=new")

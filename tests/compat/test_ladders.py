@@ -36,6 +36,7 @@ def assert_released_multipliers(comparison):
             assert comparison["multipliers"][method][key] == pytest.approx(value), (method, key)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cli")
 def test_ladder_loads_with_the_runs_of_every_rung():
     ladder = simdist.load("ladder")
@@ -70,14 +71,14 @@ def test_report_at_real_size_has_the_released_multipliers(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_new_ranking_takes_the_released_multipliers_from_the_ladder(cli):
     cli(COMMANDS["multipliers"].replace("--out=", "--out=new_"))
     assert_released_multipliers(read_ranking("new_multipliers")["real_size"])
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ranking_with_multipliers_is_planned_again(cli):
     plans = cli("plan multipliers")["plans"]
     rows = read_ranking("multipliers")["methods"]

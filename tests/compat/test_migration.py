@@ -55,7 +55,7 @@ def edit_stored(version, changes):
     return stored
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
 @pytest.mark.parametrize("release", list_releases())
 @pytest.mark.filterwarnings("ignore")
 def test_every_stored_scenario_gets_exactly_the_keys_that_are_saved_now(release):

@@ -49,6 +49,7 @@ def test_a_pickled_rule_gets_the_former_values_of_added_keys():
     assert optimizer.rule.left_side == "columns"
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("ranks", [2, 4])

@@ -56,7 +56,8 @@ def assert_resumes_to_the_uninterrupted_results(name, parent, settings, release=
     return run
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 # A stochastic codec rounds otherwise without the padding, which numerics revision 8 announces.
 @pytest.mark.parametrize("name", [name for name in PADDED_RUNS if "stochastic" not in name])
 def test_resume_keeps_the_stored_bytes_and_reaches_the_released_results(name, tmp_path):
@@ -90,13 +91,13 @@ def assert_resumes_to_the_released_bytes_and_time(name, parent, release):
     assert high < 1.02 * low
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", UNSENT_PADDING_RUNS)
 def test_state_with_unsent_padding_resumes_to_the_released_results_and_bytes(name, tmp_path):
     assert_resumes_to_the_released_bytes_and_time(name, tmp_path, "11979342")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("name", "release"),
     [
@@ -115,7 +116,7 @@ def test_state_without_padding_resumes_to_the_released_results_and_bytes(name, r
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_resume_on_one_actor_per_worker(tmp_path):
     run = assert_resumes_to_the_uninterrupted_results("padded-ray", tmp_path, {})
     assert run.summary["engine"] == "ray"
@@ -131,7 +132,7 @@ def test_each_actor_stored_one_worker_and_its_shard_of_the_table(tmp_path):
     assert simdist.load(folder).parameters["table.weight"].count_nonzero() > 0
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PADDED_RUNS)
 def test_finished_run_keeps_its_model_and_its_bytes(name, tmp_path):
     folder = shutil.copytree(FINISHED / name, tmp_path / name)

@@ -5,6 +5,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 import simdist
 from tests.compat.api_snapshot import describe, find_imports
 from tests.compat.archives import locate_fixtures
@@ -46,6 +48,7 @@ def test_documented_api_of_the_latest_release_remains():
     assert missing == REMOVED
 
 
+@pytest.mark.slow
 def test_examples_import_documented_names():
     pages = [ROOT / "docs" / f"{name}.md" for name in ("models", "studies", "write_a_method", "extension_reference")]
     examples = ROOT.glob("scenarios/*.py")

@@ -20,6 +20,7 @@ def folder(release, tmp_path):
     return copy_run(f"{release}/ray-dataflow", tmp_path)
 
 
+@pytest.mark.slow
 def test_actors_have_their_own_files_and_share_the_large_tensors(folder, release):
     manifest = read_json(folder / CHECKPOINT / "manifest.json")
     assert manifest["format"] == FORMATS[release]
@@ -49,11 +50,12 @@ def assert_resumes_to_the_uninterrupted_results(folder, settings):
         assert summary["hidden_comm_seconds_per_step"] > 0
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_resume_in_one_process(folder):
     assert_resumes_to_the_uninterrupted_results(folder, {"engine": {"name": "inline"}})
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 def test_resume_on_actors(folder):

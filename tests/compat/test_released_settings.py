@@ -34,6 +34,7 @@ def current():
     return take_snapshot()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["names", "flags", "choices"])
 def test_nothing_is_removed(current, part):
     for key, values in RELEASED[part].items():
@@ -74,6 +75,7 @@ def test_a_key_of_a_fixed_section_can_be_varied(base_file):
     assert [(each.topology, each.latency) for each in networks] == [("ring", 1), ("ring", 2)]
 
 
+@pytest.mark.slow
 def test_plan_has_the_released_memory_fields():
     memory = plan(Scenario.from_dict(BASE)).to_dict()["memory"]
     assert (memory["gradients_bytes"], memory["unsharded_bytes"]) == (400, 1600)  # as in b096ffa

@@ -48,6 +48,7 @@ def copy_run(case, parent):
     return run
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("case", ["2592e72/gpt_neox", "2592e72/bart", *FOLDER_RUNS])
 def test_resume_keeps_the_former_model(case, tmp_path):
     resumed = copy_run(case, tmp_path)
@@ -56,7 +57,7 @@ def test_resume_keeps_the_former_model(case, tmp_path):
     assert_original_losses(resumed)
 
 
-@pytest.mark.exhaustive(keep=["2592e72", "57853e25", "13781ea2"])
+@pytest.mark.cover(1, ids=["2592e72", "57853e25", "13781ea2"])
 @pytest.mark.parametrize("case", FOLDER_RUNS)
 def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     run = copy_run(case, tmp_path)
@@ -68,6 +69,7 @@ def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
         assert simdist.plan(str(run)).parameters == simdist.plan(str(again.folder)).parameters == untied
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("release", test_checkpoints.LATER_RELEASES)
 def test_lora_run_on_chat_records_opens_and_resumes(release, tmp_path):
     run = copy_run(f"{release}/lora-chat", tmp_path)
@@ -115,7 +117,7 @@ class TestStoredConfiguration:
         file = tmp_path / MODELS / "first/config.json"
         file.write_text(json.dumps(read_json(file) | changes))
 
-    @pytest.mark.exhaustive(keep=["hidden_act", "None"])
+    @pytest.mark.cover(1, ids=["hidden_act", "None"])
     @pytest.mark.parametrize("changes", [{"hidden_act": "relu"}, {"num_hidden_layers": 2}, None], ids=str)
     def test_run_outlives_its_model_folder(self, stopped, changes, tmp_path):
         whole = simdist.run(simdist.Scenario.from_dict(self.scenario), "whole", progress=False)

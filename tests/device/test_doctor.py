@@ -17,6 +17,7 @@ def run_check(title):
         return gpu_checks.list_checks("h100")[title]()
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     "title", ["inline engine", "stacked engine", "streaming", "bfloat16", "int8 codec", "simdist.optim"]
 )
@@ -35,7 +36,7 @@ def test_the_speed_is_compared_with_a_plain_loop_and_a_plan(on_device):
     assert figures["plan"]["peak_bytes"] > 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ray_actors_train_as_the_cpu(uses_stand_in):
     with start_process() as call:
         call(start_ray, uses_stand_in)

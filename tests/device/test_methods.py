@@ -32,8 +32,7 @@ def on_cpu(on_device):
     return cache(lambda name: on_device(train, METHODS[name], device="cpu"))
 
 
-@pytest.mark.limit(30)
-@pytest.mark.exhaustive(keep=["-inline$", *(f"^{name}-" for name in STACKED)])
+@pytest.mark.cover(1, ids=["-inline$", *(f"^{name}-" for name in STACKED)])
 @pytest.mark.parametrize(("name", "engine"), CASES)
 def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, name, engine):
     whole = on_device(train, METHODS[name], tmp_path / "run", name=engine)
@@ -48,7 +47,7 @@ def train_or_refuse(changes, **engine):
         return str(error)
 
 
-@pytest.mark.exhaustive(keep=["^optimizer orth_dion right_factor"])
+@pytest.mark.cover(4, ids=["^optimizer orth_dion right_factor"])
 @pytest.mark.parametrize("name", CHOICES)
 def test_each_choice_of_a_setting_matches_cpu(on_device, name):
     expected = on_device(train_or_refuse, CHOICES[name], device="cpu")
@@ -59,9 +58,7 @@ def test_each_choice_of_a_setting_matches_cpu(on_device, name):
         found.assert_close(expected)
 
 
-@pytest.mark.limit(3)
-@pytest.mark.exhaustive(keep=["optimizer", "gossip", "async_server", "fedavg", "async_pipeline"])
-@pytest.mark.cover(1)
+@pytest.mark.cover(2, ids=["optimizer", "gossip", "async_server", "fedavg", "async_pipeline"])
 @pytest.mark.parametrize("name", STATEFUL)
 @pytest.mark.parametrize(("before", "after"), [("cpu", "cuda"), ("cuda", "cpu")])
 def test_a_run_resumes_on_another_device(on_device, tmp_path, name, before, after):

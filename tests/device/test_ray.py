@@ -45,7 +45,7 @@ def on_driver(uses_stand_in):
         assert not call(stop_ray), "a driver must not need a GPU"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_path):
     changes = METHODS["optimizer torch.optim:AdamW"]
     whole = on_driver(train, changes, tmp_path / "run", **ON_RAY, block="stacked")
@@ -57,9 +57,8 @@ def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_p
 # One case for each kind of actor and state: test_methods.py has every method on the device, and
 # tests/training/schedules every schedule on Ray. Cases with the same kind of actor are adjacent, so that they share
 # processes.
-@pytest.mark.limit(3)
-@pytest.mark.exhaustive(
-    keep=["inspected", "optimizer (orth_dion|muon),", "schedule (streaming_diloco|scaffold|pipeline)$"]
+@pytest.mark.cover(
+    1, ids=["inspected", "optimizer (orth_dion|muon),", "schedule (streaming_diloco|scaffold|pipeline)$"]
 )
 @pytest.mark.parametrize("name", sorted(CASES, key=lambda name: not is_uniform(CASES[name])))
 def test_ray_equals_inline_and_resumes_exactly(on_device, on_driver, tmp_path, name):
@@ -68,7 +67,7 @@ def test_ray_equals_inline_and_resumes_exactly(on_device, on_driver, tmp_path, n
     assert on_driver(resume, tmp_path / "run") == inline
 
 
-@pytest.mark.exhaustive(keep=["gloo"])
+@pytest.mark.cover(ids=["gloo"])
 @pytest.mark.parametrize("transport", ["gloo", "nccl"])
 def test_torch_transports_equal_inline(on_device, on_driver, uses_stand_in, transport):
     if transport == "nccl" and (uses_stand_in or torch.cuda.device_count() < 2):
@@ -92,7 +91,7 @@ def run_together(count, folder):
     return [error for _, error in run_folder_jobs(jobs, folder, count, print, here=True)]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
     on_driver(stop_actors)
     assert on_driver(run_together, 3, tmp_path) == [""] * 3
@@ -101,7 +100,7 @@ def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
 @pytest.mark.parametrize(
     "workload", [{"name": "decoder", **TEXT, "hidden": 32, "vocabulary": 256}, describe_module("Convolutional")]
 )
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_streaming_on_the_device_changes_no_bit(on_device, on_driver, workload):
     changes = {"mesh": {"shards": 2}, "workload": workload}
     assert on_driver(train, changes, **ON_RAY, streaming=True) == on_device(train, changes)

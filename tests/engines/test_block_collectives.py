@@ -113,7 +113,8 @@ def splits(draw: st.DrawFn) -> tuple[MeshShape, list[range]]:
     return mesh, cuts(draw, mesh.workers)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("name", OPS)
 @settings(deadline=None, max_examples=12)
 @given(splits(), st.sampled_from(AXES), st.sampled_from(FIXED_LENGTH_NAMES), st.sampled_from([numbers, transposed]))
@@ -194,7 +195,8 @@ def expected_of(name: str, mesh: MeshShape, axis: str, worker: int, codec: str) 
     return found[name]()
 
 
-@pytest.mark.sample(21)
+@pytest.mark.slow
+@pytest.mark.cover(46)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("axis", AXES)
 @pytest.mark.parametrize("name", OPS)

@@ -18,6 +18,7 @@ from simdist.program import MeshShape
 from tests.engines.asked import Asked, wired
 
 
+@pytest.mark.slow
 @given(st.integers(1, 40).flatmap(lambda n: st.tuples(st.just(n), st.integers(0, n - 1), st.integers(1, n))))
 def test_running_sum_equals_the_pairwise_tree(case):
     size, first, count = case

@@ -71,6 +71,8 @@ def test_a_sum_takes_two_rounds_only_if_that_saves_enough(messages):
         assert len(messages) == rounds * 12
 
 
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("codec", ["fp32", "bf16(accumulate=wire)", "int8(bucket=7)"])
 @pytest.mark.parametrize(
     ("mesh", "actors"), [(MeshShape(7, 1), 3), (MeshShape(9, 1), 4), (MeshShape(5, 2), 4), (MeshShape(6, 1), 2)]

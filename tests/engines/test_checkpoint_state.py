@@ -65,31 +65,33 @@ def resumes_to_the_same_bits(wanted: Scenario) -> None:
 IN_TURN = [pytest.param(case, ("inline", "stacked")[at % 2], id=case.id) for at, case in enumerate(CASES)]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("case", "engine"), IN_TURN)
 def test_every_rule_goes_on_with_the_same_bits(case: Case, engine: str) -> None:
     resumes_to_the_same_bits(scenario(optimizer=case.rule, engine={"name": engine, "threads": 1}))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [name for name in codecs.names() if codec_named(name).random != "no"])
 def test_every_codec_goes_on_with_the_same_noise(codec: str) -> None:
     resumes_to_the_same_bits(scenario(wire={"grads": codec, "params": "bf16"}))
 
 
-@pytest.mark.sample(2)
-@pytest.mark.limit(20)
+@pytest.mark.slow
+@pytest.mark.cover(20)
 @pytest.mark.parametrize("method", list(COMPRESSIONS))
 def test_every_compression_goes_on_with_its_memory(method: str) -> None:
     resumes_to_the_same_bits(scenario(compression={"replicas": COMPRESSIONS[method].method}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_a_memory_of_the_shards_goes_on(engine: str) -> None:
     method = {"name": "error_feedback", "codec": "int8"}
     resumes_to_the_same_bits(scenario(compression={"shards": method}, engine={"name": engine, "threads": 1}))
 
 
+@pytest.mark.slow
 def test_saving_is_no_part_of_training() -> None:
     saved, other = started(scenario()), started(scenario())
     seen: list[StepOutcome] = []

@@ -73,6 +73,7 @@ def test_stacked_sum_is_bitwise_the_sum_of_the_members(count: int, axis: int, ot
     assert torch.equal(stacked_sum(x, axis), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 3, 6, 7, 8, 13, 32, 45])
 @pytest.mark.parametrize("chunk", [1, 2, 3, 4, 7, 64])
 def test_a_sum_in_chunks_is_bitwise_the_sum_of_all_members(count: int, chunk: int) -> None:

@@ -64,9 +64,8 @@ def turns(count: int) -> list[tuple[int, tuple[int, int]]]:
     return [(i, mesh) for i in range(count) for mesh in (MESHES[i % 2], MESHES[2])]
 
 
-@pytest.mark.limit(20)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(RULES)))
 def test_optimizer_ops_match_a_real_run(number: int, mesh: tuple[int, int]) -> None:
     check(scenario(mesh, optimizer=RULES[number].rule))
@@ -75,9 +74,8 @@ def test_optimizer_ops_match_a_real_run(number: int, mesh: tuple[int, int]) -> N
 METHODS = list(COMPRESSIONS)
 
 
-@pytest.mark.limit(16)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(8)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(METHODS)))
 def test_compression_ops_match_a_real_run(number: int, mesh: tuple[int, int]) -> None:
     method = COMPRESSIONS[METHODS[number]].method
@@ -85,9 +83,8 @@ def test_compression_ops_match_a_real_run(number: int, mesh: tuple[int, int]) ->
     check(scenario(mesh, compression=CompressionSettings(**dict.fromkeys(axes, method))))
 
 
-@pytest.mark.limit(17)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", CODECS)
 def test_codec_payloads_match_a_real_run(name: str, mesh: tuple[int, int]) -> None:

@@ -94,13 +94,14 @@ PLACES = [
 ]
 
 
-@pytest.mark.limit(14)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(("optimizer", "mesh"), PLACES, ids=str)
 def test_stacked_agrees_with_inline(optimizer: str, mesh: tuple[int, int]) -> None:
     assert_agree(scenario(optimizer, mesh, {"name": "inline"}), scenario(optimizer, mesh, {"name": "stacked"}))
 
 
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "muon", "orth_dion", "dion2"])
 def test_stacked_agrees_on_a_real_model_in_single_precision(optimizer: str) -> None:
@@ -109,7 +110,7 @@ def test_stacked_agrees_on_a_real_model_in_single_precision(optimizer: str) -> N
     assert_agree(scenario(optimizer, (2, 2), one, **changes), scenario(optimizer, (2, 2), other, **changes))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk", [1, 3])
 @pytest.mark.parametrize("optimizer", ["adamw", "orth_dion"])
 def test_the_chunk_of_a_stacked_engine_does_not_show(optimizer: str, chunk: int) -> None:

@@ -82,10 +82,10 @@ def lower_thresholds(monkeypatch, block=5):
     monkeypatch.setattr(adamw_kernel, "_BLOCK", 37)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("name", CHANGES)
-@pytest.mark.cover(1)
 def test_fast_paths_keep_parameters_bytes_and_time(name, engine, tmp_path, monkeypatch):
     expected = train(tmp_path / "plain", engine={"name": engine}, **CHANGES[name]).summary
     lower_thresholds(monkeypatch)
@@ -94,6 +94,7 @@ def test_fast_paths_keep_parameters_bytes_and_time(name, engine, tmp_path, monke
         assert found[key] == expected[key]
 
 
+@pytest.mark.slow
 def test_failure_during_an_in_place_update_saves_no_partial_state(tmp_path, monkeypatch):
     expected = train(tmp_path / "plain").summary["params_sha256"]
     lower_thresholds(monkeypatch)
@@ -132,6 +133,7 @@ class ComparingProgram(EveryStepProgram):
         return new, report | {"grad_norm": distance}
 
 
+@pytest.mark.slow
 def test_subclass_of_a_program_keeps_its_old_state(tmp_path, monkeypatch):
     lower_thresholds(monkeypatch)
     monkeypatch.setattr(EveryStep, "program", lambda self, job: ComparingProgram(job))
@@ -218,6 +220,7 @@ def test_an_actor_frees_its_initial_values_unless_a_users_schedule_may_read_them
         torch.testing.assert_close(task.initial(), expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, monkeypatch):
     expected = train(tmp_path / "plain").summary["params_sha256"]
     lower_thresholds(monkeypatch)

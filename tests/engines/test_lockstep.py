@@ -62,7 +62,8 @@ def scenario(optimizer: str, replicas: int, shards: int, **extra: Any) -> Scenar
     )
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(15)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("optimizer", optimizers.names())
 def test_nobody_writes_into_what_is_shared(optimizer: str, engine: str) -> None:

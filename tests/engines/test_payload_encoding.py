@@ -86,6 +86,7 @@ def sent(codec: str, request: Any) -> float:
     return sum(Ring().sent(op.op, op.payload_bytes, 8)[0] for op in coder.ops(handed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "expected"),
     [

@@ -61,7 +61,8 @@ def list_traced_bytes(run):
     return {(event["pid"], event.get("args", {}).get("payload_bytes")) for event in events}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("case", CASES)
 def test_lockstep_equals_the_event_engine(case, train):
     ours = train(CASES[case])
@@ -75,6 +76,7 @@ def test_lockstep_equals_the_event_engine(case, train):
     pd.testing.assert_frame_equal(list_rows(ours, keys), list_rows(events, keys), rtol=1e-9, atol=0)
 
 
+@pytest.mark.slow
 def test_retiming_and_resuming_are_exact(train):
     other = {"network.bandwidth": "1Mbit/s", "overlap.policy": "dataflow"}
     fresh = train({**ROWS, **other})
@@ -85,6 +87,7 @@ def test_retiming_and_resuming_are_exact(train):
     assert retimed.ledger.equals(fresh.ledger)
 
 
+@pytest.mark.slow
 def test_trace_shows_each_workers_own_bytes(one_step):
     sizes = one_step.ledger.query("tensor == 'embed.weight' and axis == 'replicas'").payload_bytes.tolist()
     assert len(set(sizes)) > 1
@@ -99,6 +102,7 @@ def test_resuming_keeps_the_kind_of_engine(train):
     assert resumed.summary["params_sha256"] == train(ROWS).summary["params_sha256"]
 
 
+@pytest.mark.slow
 def test_the_stacked_engine_has_the_same_ledger(train):
     assert_same_run(train({**ROWS, "engine.name": "stacked"}), train(ROWS))
 
@@ -108,14 +112,14 @@ def test_paced_workers_leave_lockstep():
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["rows-3"])
+@pytest.mark.cover(ids=["rows-3"])
 @pytest.mark.parametrize("actors", [3, 4])
 @pytest.mark.parametrize("settings", [ROWS, {**THRESHOLD, "mesh.replicas": 3}], ids=["rows", "threshold"])
 def test_ray_equals_inline(settings, actors, train, warm_actors):
     assert_same_run(train({**settings, "engine.name": "ray", "engine.actors": actors}), train(settings))
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow(quick=12)
 @pytest.mark.parametrize("actors", [2, 4, 5, 12])
 @pytest.mark.parametrize("op", OPS)
 def test_any_partition_gives_the_same_values_and_record(monkeypatch, op, actors):
@@ -164,6 +168,7 @@ def test_stored_steps_share_their_unchanged_waves():
     assert ProgramFile.from_plain(data).ops() == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [lambda ops: ops[:-1], lambda ops: (replace(ops[0], axis="shards"), *ops[1:])])
 def test_damaged_groups_are_rejected(damage, one_step, tmp_path):
     run = simdist.load(shutil.copytree(one_step.folder, tmp_path / "run"))

@@ -144,7 +144,7 @@ class Spy(VariableLengthCodec):
 ENCODED = []
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["ddp", "error_feedback", "diloco"])
 def test_the_ledger_of_a_reduction_equals_the_closed_form(use, train):
     ENCODED.clear()
@@ -172,13 +172,15 @@ def test_each_process_group_pads_to_its_own_largest_payload(train):
     assert rows.payload_bytes.nunique().max() == 2
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("use", USES)
 def test_a_lossless_codec_trains_like_a_cast(use, train):
     variable, cast = (train(**USES[use](codec)) for codec in (LOSSLESS, "fp64"))
     torch.testing.assert_close(variable.parameters, cast.parameters, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, HSDP])
 def test_empty_payloads_cost_only_their_sizes(changes, train):
     ledger = train(**changes, wire={"grads": "threshold(absolute=1e9)"}, overlap={"policy": "fsdp"}).ledger
@@ -186,6 +188,7 @@ def test_empty_payloads_cost_only_their_sizes(changes, train):
     assert set(gradients[gradients.sent_bytes_total > 0].codec) == {"sizes"}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -196,7 +199,7 @@ def test_ray_equals_inline(changes, train, warm_actors):
     assert_same_run(train(**changes, engine={"name": "ray", "actors": 2}), train(**changes))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["error_feedback", "hsdp"])
 def test_resuming_is_exact(use, train):
     settings = USES[use](DROPOUT)
@@ -204,7 +207,8 @@ def test_resuming_is_exact(use, train):
     assert_same_run(simdist.resume(stopped, progress=False), train(**settings))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(("use", "policy"), [("ddp", "ddp"), ("hsdp", "fsdp"), ("pipeline", "none")])
 def test_retiming_equals_a_fresh_run(use, policy, train):
     other = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": policy}}
@@ -213,7 +217,7 @@ def test_retiming_equals_a_fresh_run(use, policy, train):
     assert retimed.steps[[*TIME_COLUMNS]].equals(fresh.steps[[*TIME_COLUMNS]])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["ddp", "error_feedback"])
 def test_the_stacked_engine_sends_the_same_bytes(use, train):
     stacked = train(**USES[use]("threshold"), engine={"name": "stacked", "lockstep": False})
@@ -234,7 +238,8 @@ class Halved(VariableLengthCodec):
         return data.view(torch.bfloat16).to(dtype)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("use", ["ddp", "hsdp", "hsdp_error_feedback", "streaming_diloco", "pipeline"])
 def test_dry_run_with_the_true_ratio_matches_run_bytes_and_time(use, train):
     run = train(**USES[use](f"{__name__}:Halved(expected_ratio=2)"))
@@ -258,6 +263,7 @@ def test_dry_run_requires_expected_ratio(changes, key):
         plan(configure(**changes))
 
 
+@pytest.mark.slow
 def test_stacked_workers_in_lockstep_run_one_at_a_time(train):
     run = train(wire={"grads": "threshold"}, engine={"name": "stacked"})
     assert_same_run(run, train(wire={"grads": "threshold"}))

@@ -90,7 +90,7 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     }
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
 @pytest.mark.parametrize("name", [name for name in RUNS if not name.endswith("-ray")])
 def test_run_matches_its_record(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     check_record(name, tmp_path, request)

@@ -44,6 +44,7 @@ def test_flops_equal_the_closed_form(settings: ByteGPT) -> None:
     assert root.backward_flops == 2 * root.forward_flops
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_units_add_up_to_torchs_own_counter(task: ByteGPTTask) -> None:
     params = {name: value.requires_grad_() for name, value in task.initial().items()}
@@ -52,10 +53,12 @@ def test_units_add_up_to_torchs_own_counter(task: ByteGPTTask) -> None:
     assert counter.get_total_flops() == sum(unit.forward_flops + unit.backward_flops for unit in task.units)
 
 
+@pytest.mark.slow
 def test_first_loss_is_near_that_of_guessing(task: ByteGPTTask) -> None:
     assert task.loss(task.initial(), task.batch(0, 0)).item() == pytest.approx(math.log(256), abs=0.1)
 
 
+@pytest.mark.slow
 def test_a_block_does_not_see_the_future(task: ByteGPTTask) -> None:
     x = torch.randn(1, TINY.context, TINY.width, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     changed = x.clone()
@@ -65,6 +68,7 @@ def test_a_block_does_not_see_the_future(task: ByteGPTTask) -> None:
     assert (y[:, 12:] != z[:, 12:]).any(-1).all()
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_attention_is_that_of_torch(task: ByteGPTTask) -> None:
     q, k, v = torch.randn(3, 2, 2, TINY.context, 16, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
@@ -73,6 +77,7 @@ def test_attention_is_that_of_torch(task: ByteGPTTask) -> None:
     torch.testing.assert_close(_attend(q, k, v, mask), expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_rotary_scores_depend_on_the_distance_alone(task: ByteGPTTask) -> None:
     """The same query and key at every place: q_i k_j is a function of i - j."""
     tables = task._make_tables(torch.float64, CPU)
@@ -82,6 +87,7 @@ def test_rotary_scores_depend_on_the_distance_alone(task: ByteGPTTask) -> None:
     assert scores[0].std() > 0.1
 
 
+@pytest.mark.slow
 def test_validation_windows_span_the_held_out_part(task: ByteGPTTask) -> None:
     held_out = read_corpus("stdlib").validation.long()
     first, last = task.validation[0][0][0], task.validation[-1][0][-1]

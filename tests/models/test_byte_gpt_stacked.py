@@ -16,6 +16,7 @@ CPU = torch.device("cpu")
 SHAPE = {"width": 12, "depth": 2, "heads": 2, "context": 5, "batch": 2, "hidden": 7, "validation_batches": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("mlp", ["swiglu", "relu2"])
 def test_losses_and_gradients_match_autograd_on_each_worker(mlp, workers):
@@ -31,6 +32,7 @@ def test_losses_and_gradients_match_autograd_on_each_worker(mlp, workers):
     torch.testing.assert_close(*gradients, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_bfloat16_and_subclasses_use_the_plain_loss():
     class Changed(ByteGPTTask):
         """A model that may override ``loss``."""

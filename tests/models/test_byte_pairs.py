@@ -14,6 +14,7 @@ from tests.runs.recipes import make_scenario
 TEXT = Path(byte_pairs.__file__).read_bytes()
 
 
+@pytest.mark.slow
 def test_merges_and_tokens_equal_recounting_after_each_merge():
     words = [word.decode("latin-1") for word in byte_pairs._WORD.findall(TEXT)]
     merges = []

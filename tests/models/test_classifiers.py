@@ -35,7 +35,7 @@ def run(tmp_path_factory):
     return train(tmp_path_factory.mktemp("metrics") / "run", user.error)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("metrics", [None, user.error])
 @pytest.mark.parametrize(
     "changes", [{"engine": {"name": "stacked"}}, {"mesh": {"stages": 2}}, {"schedule": {"name": "fedavg"}}], ids=str
@@ -48,6 +48,7 @@ def test_metrics_are_those_of_the_saved_model(metrics, changes, tmp_path):
     assert run.summary.get("final_val_error") == (metrics and error)
 
 
+@pytest.mark.slow
 def test_embeddings_have_no_accuracy():
     assert build(workload(loss=user.contrastive_loss)).metrics == ("loss",)
 
@@ -62,6 +63,7 @@ def test_report_times_the_first_step_that_reaches_a_metric(run, name, relation):
     assert f"validation {name} 0." in state_conclusion(comparison)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["f1=0.5", "accuracy=high", "accuracy"])
 def test_unknown_target_is_rejected(run, target):
     with pytest.raises(InputError, match=f"--target: got {target}"):

@@ -103,7 +103,7 @@ def test_a_changed_loss_is_not_compiled_since_it_may_be_differentiated_twice():
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("case", CASES)
 def test_generated_kernels_equal_eager_ones(case, monkeypatch):
     monkeypatch.setattr(head_loss, "MAX_LOGITS", 24 * 256)

@@ -109,6 +109,7 @@ def small(**settings: object) -> Decoder:
     return Decoder(width=8, depth=1, heads=1, hidden=8, context=4, validation_batches=1, **settings)
 
 
+@pytest.mark.slow
 def test_a_decoder_trains_on_all_tokens_below_its_vocabulary(tmp_path: Path) -> None:
     tokens = np.arange(50_257, dtype=np.uint16)
     np.save(tmp_path / "train.npy", tokens)
@@ -138,6 +139,7 @@ def test_a_vocabulary_that_is_too_small_is_told_from_what_there_is(
         workload.build(0, torch.float32, torch.device("cpu"))
 
 
+@pytest.mark.slow
 def test_a_vocabulary_may_be_smaller_than_that_of_bytes(tmp_path: Path) -> None:
     """nanoGPT's Shakespeare has 65 characters as tokens; and an English text has no byte above 127."""
     np.arange(640, dtype="<u2").__mod__(65).tofile(tmp_path / "train.bin")
@@ -164,6 +166,7 @@ def test_numbers_of_another_width_are_told_from_a_larger_vocabulary(tmp_path: Pa
     load_corpus(spec, "uint32").check_vocabulary(4_000, "{}")
 
 
+@pytest.mark.slow
 def test_tasks_hand_on_what_was_left_out(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("all work and no play. " * 20)
     (tmp_path / "b.gz").write_bytes(b"\x1f\x8b\x08")

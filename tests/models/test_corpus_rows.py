@@ -86,6 +86,7 @@ def test_texts_in_rows_are_the_text_file_that_they_came_from(
     assert corpus.sha256 == read(tmp_path / "text.txt").sha256
 
 
+@pytest.mark.slow
 def test_a_workload_says_the_field(tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_bytes(TEXT)
     jsonl(tmp_path / "rows.jsonl", {"text": ["no"] * len(LINES), "content": LINES})

@@ -43,6 +43,7 @@ def fill(folder: Path, files: dict[str, bytes]) -> Path:
 # -- one file ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "latin-1", "cp1252", "koi8-r", "shift_jis", "gb18030", "iso2022_jp"])
 def test_a_text_is_its_bytes_in_any_encoding_that_is_made_of_bytes(tmp_path: Path, encoding: str) -> None:
     line = {"koi8-r": "Бородино", "shift_jis": "日本語", "gb18030": "中文", "iso2022_jp": "日本語"}.get(
@@ -132,6 +133,7 @@ def test_what_is_no_file_is_refused_and_never_waited_for(tmp_path: Path) -> None
 # -- folders ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_folder_is_read_whatever_its_encodings(tmp_path: Path) -> None:
     """Nine old e-texts in Latin-1 and one in UTF-8: all are read, as the models work on bytes."""
     latin = {f"{i}.txt": f"Chapitre {i}. L'été où le café était fermé. ".encode("latin-1") * 9 for i in range(9)}
@@ -141,6 +143,7 @@ def test_a_folder_is_read_whatever_its_encodings(tmp_path: Path) -> None:
     assert sorted(text_of(fill(tmp_path / "only", latin))) == sorted(b"".join(latin.values()))
 
 
+@pytest.mark.slow
 @given(st.sets(st.text("abcxyz/", min_size=1, max_size=6).filter(lambda name: "//" not in f"/{name}/"), min_size=2))
 def test_a_folder_is_read_in_the_order_of_its_names_hashes(names: set[str]) -> None:
     """As the standard library is, so that the last tenth is a mixture and no folder of its own."""
@@ -149,6 +152,7 @@ def test_a_folder_is_read_in_the_order_of_its_names_hashes(names: set[str]) -> N
     assert order == sorted(names, key=lambda name: hashlib.blake2b(name.encode(), digest_size=16).hexdigest())
 
 
+@pytest.mark.slow
 def test_files_of_one_folder_are_spread_over_both_parts(tmp_path: Path) -> None:
     fill(tmp_path, {f"{folder}/{i:02}.txt": folder.encode() * 100 for folder in "ab" for i in range(50)})
     corpus = read_corpus(f"file:{tmp_path}")
@@ -238,6 +242,7 @@ def test_a_format_is_that_of_all_files_of_a_folder(tmp_path: Path) -> None:
     assert len(text_of(tmp_path, "bytes")) == sum(path.stat().st_size for path in tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_pattern_means_the_files_that_fit(tmp_path: Path) -> None:
     fill(tmp_path, {"a/one.txt": b"one", "b/two.txt": b"two", "b/three.md": b"three"})
     assert sorted(text_of(f"{tmp_path}/*/*.txt")) == sorted(b"onetwo")
@@ -261,6 +266,7 @@ def test_names_of_bytes_that_are_no_text_are_no_trouble(tmp_path: Path) -> None:
 # -- parts that files say by their names ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["{}.txt", "wiki.{}.tokens", "TinyStories-{}.txt", "{}/0.txt"])
 def test_files_that_all_say_their_part_are_the_parts(tmp_path: Path, name: str) -> None:
     fill(tmp_path, {name.format(part): part.encode() for part in ("train", "valid", "test")})
@@ -275,6 +281,7 @@ def test_files_that_all_say_their_part_are_the_parts(tmp_path: Path, name: str) 
 PARTS = {"train": b"a" * 500, "valid": b"b" * 300, "test": b"c" * 200}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [
@@ -342,6 +349,7 @@ def test_words_that_happen_to_be_in_names_are_no_parts(tmp_path: Path, names: tu
 # -- data that is no text as it is -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "data", "format"),
     [

@@ -47,6 +47,7 @@ def tokens_of(path: Path | str, format: str = "auto") -> list[int]:
 # -- one file ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "format"),
     [
@@ -69,6 +70,7 @@ def test_tokens_are_those_that_were_written(tmp_path: Path, data: bytes, format:
     assert (corpus.unit, corpus.max_token) == ("tokens", TOKENS.max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["u1", "i1", "i2", "<u2", ">u2", "<u4", "i4", "<i8", ">i8", "u8"])
 @pytest.mark.parametrize("name", ["tokens.npy", "tokens.bin", "tokens"])
 def test_arrays_of_all_integers_are_read_under_any_name(tmp_path: Path, dtype: str, name: str) -> None:
@@ -151,7 +153,8 @@ def test_numbers_of_another_kind_are_told_by_their_bytes(tmp_path: Path, data: A
             read_corpus(f"file:{path}", said)
 
 
-@pytest.mark.sample(21)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("below", [2, 4, 65, 300, 50_257, 65_536])
 @pytest.mark.parametrize("count", [1, 8, 1_000, 100_000])
 @pytest.mark.parametrize("format", ["uint16", "uint32", "int64"])
@@ -215,6 +218,7 @@ def test_raw_numbers_that_are_called_npy_are_told(tmp_path: Path) -> None:
 # -- several files ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_shards_are_joined_by_name(tmp_path: Path) -> None:
     for number, part in reversed(list(enumerate(np.split(TOKENS, 4)))):
         (tmp_path / f"fineweb_{number:06}.bin").write_bytes(shard(part))

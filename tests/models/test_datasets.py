@@ -37,6 +37,7 @@ def same(one: Any, other: Any) -> bool:
     return all(torch.equal(x, y) for x, y in zip(one, other, strict=True))
 
 
+@pytest.mark.slow
 def test_a_transform_in_getitem_counts() -> None:
     """Also of a class derived from TensorDataset; a plain TensorDataset is what its tensors are."""
     one, other = data(user.scaled()), data(user.scaled_before())
@@ -44,11 +45,13 @@ def test_a_transform_in_getitem_counts() -> None:
     assert all(same(x, y) for x, y in zip(one.validation, other.validation, strict=True))
 
 
+@pytest.mark.slow
 def test_a_list_of_items_is_a_dataset() -> None:
     items = [user.Items()[i] for i in range(user.COUNT)]
     assert same(data(items).batch(1, 2), data(user.Items()).batch(1, 2))
 
 
+@pytest.mark.slow
 def test_an_iterable_dataset_is_read_once_in_order() -> None:
     for stream in (user.Stream(), user.generator()):
         assert same(data(stream).batch(1, 2), data(user.Items()).batch(1, 2))
@@ -57,6 +60,7 @@ def test_an_iterable_dataset_is_read_once_in_order() -> None:
     assert same(first.batch(0, 1), data(user.Endless(), take=40).batch(0, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [user.Jittered, user.RarelyJittered])
 def test_random_items_are_keyed_by_their_place_in_the_step(make: Any) -> None:
     """Two slots of 4 see what one of 8 does; another step and another seed do not."""
@@ -71,6 +75,7 @@ def test_random_items_are_keyed_by_their_place_in_the_step(make: Any) -> None:
         assert not same(few.batch(0, 1), data(make(), seed=1).batch(0, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", range(4))
 def test_a_generator_of_ones_own_is_found_however_seldom_it_shows(which: int) -> None:
     """Its draws depend on who asked before: on the number of workers."""
@@ -78,6 +83,7 @@ def test_a_generator_of_ones_own_is_found_however_seldom_it_shows(which: int) ->
         data(user.seldom_own()[which])
 
 
+@pytest.mark.slow
 def test_a_collation_is_held_to_what_examples_are() -> None:
     with pytest.raises(InputError, match=r"collate.*own random generator"):
         data(user.Items(), collate=user.noisy)
@@ -95,6 +101,7 @@ def test_a_generator_that_is_seeded_by_the_example_is_fine() -> None:
     assert same(parts, many.batch(1, 1))
 
 
+@pytest.mark.slow
 def test_examples_that_change_in_the_course_of_a_run_fail_it() -> None:
     found = data(user.Curriculum())
 
@@ -106,6 +113,7 @@ def test_examples_that_change_in_the_course_of_a_run_fail_it() -> None:
         train()
 
 
+@pytest.mark.slow
 def test_items_are_asked_for_as_a_data_loader_does() -> None:
     loader = torch.utils.data.DataLoader(user.Several(), batch_size=user.COUNT)
     (inputs, _) = next(iter(loader))
@@ -114,16 +122,19 @@ def test_items_are_asked_for_as_a_data_loader_does() -> None:
     assert drawn[:, 0].remainder(2).count_nonzero() == 0
 
 
+@pytest.mark.slow
 def test_examples_of_one_buffer_keep_their_values() -> None:
     assert same(data(user.OneBuffer()).batch(1, 2), data(user.Items()).batch(1, 2))
 
 
+@pytest.mark.slow
 def test_a_mapping_of_any_kind_is_a_batch() -> None:
     batch = data(user.Items(), collate=user.encoded).batch(0, 1)
     assert type(batch) is dict
     assert batch["inputs"].shape == (4, 4)
 
 
+@pytest.mark.slow
 def test_validation_examples_are_fixed_and_never_trained_on() -> None:
     one, other = data(user.Items()), data(user.Items(), seed=5, batch=3)
     assert all(same(x, y) for x, y in zip(one.validation, other.validation, strict=True))
@@ -134,6 +145,7 @@ def test_validation_examples_are_fixed_and_never_trained_on() -> None:
     assert not held_out & drawn
 
 
+@pytest.mark.slow
 def test_dicts_and_nests_are_collated_as_by_a_data_loader() -> None:
     batch = data(user.Dicts()).batch(0, 1)
     assert batch["inputs"].shape == (4, 3)
@@ -160,6 +172,7 @@ def test_the_hash_is_of_what_the_items_are() -> None:
     assert len(hashes) == 4
 
 
+@pytest.mark.slow
 def test_examples_of_several_sizes_need_a_collation_to_one() -> None:
     with pytest.raises(InputError, match=r"not collate.*workload\.collate"):
         data(user.Ragged())
@@ -171,11 +184,13 @@ def test_an_example_that_differs_is_named_before_the_run() -> None:
         data(user.RaggedLater()).sha256()
 
 
+@pytest.mark.slow
 def test_collated_batches_may_differ_in_shape() -> None:
     found = data(user.Ragged(), collate=user.to_longest, batch=1)
     assert len({found.batch(0, step)[0].shape for step in range(40)}) > 1
 
 
+@pytest.mark.slow
 def test_a_dataset_that_fails_is_named_with_the_example() -> None:
     with pytest.raises((InputError, RunError), match=r"\[41\].*OSError: image 41\.png is truncated"):
         data(user.Breaks()).sha256()
@@ -230,6 +245,7 @@ def linear() -> torch.nn.Module:
     return torch.nn.Linear(3, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("validation", "batches", "expected"),
     [

@@ -45,6 +45,7 @@ def test_rotary_products_depend_on_distance_alone() -> None:
         torch.testing.assert_close(along, along[:1].expand_as(along))
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_a_gpt2_block_is_torchs_encoder_layer() -> None:
     """Pre-norm, GELU, biases: nn.TransformerEncoderLayer with norm_first and a causal mask."""
@@ -77,7 +78,7 @@ def test_a_gpt2_block_is_torchs_encoder_layer() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [{}, GPT2, {"kv_heads": 1}], ids=["llama", "gpt2", "one kv head"])
 @pytest.mark.parametrize("attention", ["fused", "written_out"])
 def test_flops_are_those_of_the_whole_model(kind: dict[str, Any], attention: Any) -> None:
@@ -104,6 +105,7 @@ def test_fused_attention_keeps_no_scores() -> None:
     assert 4 * (q.numel() + 6 * 64) <= live.live_bytes <= 4 * (q.numel() + 6 * 64) + 100
 
 
+@pytest.mark.slow
 def test_memory_of_linear_layers_by_hand() -> None:
     """``(gelu(x W^T)) V^T`` keeps the product and what gelu made of it, and returns the output; no parameters."""
 
@@ -129,6 +131,7 @@ def test_constants_are_nobodys_memory() -> None:
     assert found.kept == 2 * 4 * 15
 
 
+@pytest.mark.slow
 def test_a_plan_of_the_largest_reads_and_allocates_nothing() -> None:
     task = presets.get("llama3-405b").model.build(0, torch.float32, META)
     assert task.data_hash == "none (plan)"

@@ -20,12 +20,14 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         Digits().build(0, torch.float32, CPU)
 
 
+@pytest.mark.slow
 def test_what_is_judged_does_not_depend_on_the_batch() -> None:
     few, many = (Digits(batch=batch).build(0, torch.float32, CPU).validation for batch in (1, 360))
     assert len(few) == len(many) == 44
     assert all(torch.equal(a, b) for one, other in zip(few, many, strict=True) for a, b in zip(one, other, strict=True))
 
 
+@pytest.mark.slow
 def test_training_never_draws_a_validation_image() -> None:
     task = Digits(batch=32).build(0, torch.float32, CPU)
     held_out = {tuple(image.tolist()) for images, _ in task.validation for image in images}
@@ -35,6 +37,7 @@ def test_training_never_draws_a_validation_image() -> None:
     assert not drawn & held_out
 
 
+@pytest.mark.slow
 def test_flops_equal_the_closed_form() -> None:
     root, block, _ = Digits(hidden=20, depth=2, batch=8).build(0, torch.float32, CPU).units
     assert root.forward_flops == 8 * 2 * (64 * 20 + 20 * 10)
@@ -43,6 +46,7 @@ def test_flops_equal_the_closed_form() -> None:
     assert (block.forward_flops, block.backward_flops) == (8 * 2 * 400, 8 * 4 * 400)
 
 
+@pytest.mark.slow
 def test_fifty_steps_of_gradient_descent_learn_most_digits() -> None:
     task = Digits().build(0, torch.float32, CPU)
     params = task.initial()

@@ -222,7 +222,8 @@ PRODUCTS = {
 
 
 # torch says that oneDNN has no projections
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(22)
 @pytest.mark.filterwarnings("ignore:LSTM with projections")
 @pytest.mark.parametrize("device", [*DEVICES, pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.parametrize("name", [*RECURRENT, *ATTENTION, *PRODUCTS])

@@ -37,6 +37,7 @@ def queries_keys_values(wants: str = "qkv") -> tuple[Tensor, ...]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wants", ["qkv", "kv", "q", "v"])
 @pytest.mark.parametrize("name", HEADS_FIRST)
 def test_fused_attention_flops_equal_those_of_its_matmuls(name: str, wants: str) -> None:
@@ -45,6 +46,7 @@ def test_fused_attention_flops_equal_those_of_its_matmuls(name: str, wants: str)
     assert counted(HEADS_FIRST[name], *queries_keys_values(wants)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HEADS_FIRST)
 def test_recomputed_attention_scores_add_a_fifth_matmul_on_request(name: str) -> None:
     out = HEADS_FIRST[name](*queries_keys_values())[0]
@@ -120,8 +122,8 @@ NETWORKS = {
 MODES = {"LSTM": 2, "GRU": 3, "RNN_TANH": 1}
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("still", ["nothing", "weight_hh", "l0", "weight", "x"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.usefixtures("cudnn_backward")
@@ -157,6 +159,7 @@ def test_int8_and_fp8_matmul_flops_match_the_formula() -> None:
     assert counted(lambda: ATEN._scaled_mm(a, b.t(), scale, scale)).forward == 2 * 32 * 16 * 32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("left", "right", "flops"),
     [
@@ -197,6 +200,7 @@ def test_grouped_mm_meta_kernel_is_restored() -> None:
     assert ATEN._grouped_mm(a.bfloat16(), b.bfloat16()).shape == (3, 8, 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["cudnn_convolution", "mkldnn_convolution", "miopen_convolution", "_conv_depthwise2d", "_slow_conv2d_forward"],

@@ -16,6 +16,7 @@ from tests.models.counting import DEVICES, Counted, counted, on, x
 # -- transformers ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_gpt2_block_costs_24_b_t_d_squared_and_4_b_t_squared_d(device: str) -> None:
@@ -43,6 +44,7 @@ def test_vit_tiny_costs_what_is_published() -> None:
 # -- convolutional networks --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_resnet18_costs_what_is_published() -> None:
     """1.814e9 multiply-adds at 224 x 224 (torchvision's table of weights: GFLOPS 1.81)."""
@@ -60,7 +62,7 @@ def test_resnet18_costs_what_is_published() -> None:
 # -- others ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_character_lstm_costs_its_closed_form(device: str) -> None:
     batch, steps, hidden = 4, char_lstm.TIME, char_lstm.HIDDEN
@@ -146,6 +148,7 @@ TYPICAL: dict[str, tuple[Callable[..., Any], Sequence[Tensor], float]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("name", TYPICAL)
 def test_typical_layers_raise_no_false_alarm(name: str, device: str) -> None:

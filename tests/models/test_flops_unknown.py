@@ -151,6 +151,7 @@ def test_every_name_is_an_operation_of_torch() -> None:
     assert {base_op_name(name) for name in operations} >= ZERO_FLOP_NAMES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -169,7 +170,7 @@ def test_matrix_work_is_never_taken_for_none(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_none_of_torchs_own_samples_raises_a_false_alarm(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
 ) -> None:

@@ -54,6 +54,7 @@ def count_saved_bytes(task, checkpointing="none"):
     return sum(footprint.kept for footprint in task.footprints(torch.bfloat16, checkpointing))
 
 
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("name", MODELS)
 def test_plan_has_the_closed_form_and_traces_no_loop_over_tokens(build, name):
     task, cost = build(name), MODELS[name][1] + OUTPUT
@@ -67,14 +68,14 @@ def test_plan_has_the_closed_form_and_traces_no_loop_over_tokens(build, name):
     assert count_operators(task.module, 1024) == count_operators(task.module, LENGTH) < 1000
 
 
-@pytest.mark.exhaustive(keep=["llama4_text", "gpt_oss", "jamba"])
+@pytest.mark.cover(2, ids=["llama4_text", "gpt_oss", "jamba"])
 @pytest.mark.parametrize("name", MODELS)
 def test_run_has_the_units_of_the_plan(build, name):
     run, plan = build(name, "cpu", 24), build(name, "meta", 24)
     assert (run.units, run.stretches, run.notes) == (plan.units, plan.stretches, plan.notes)
 
 
-@pytest.mark.exhaustive(keep=["gpt_oss"])
+@pytest.mark.cover(ids=["gpt_oss"])
 @pytest.mark.parametrize("name", MODELS)
 def test_activations_are_linear_in_the_context_and_shrink_with_checkpointing(build, name):
     short, long = build(name, context=256), build(name, context=1024)

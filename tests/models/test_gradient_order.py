@@ -29,6 +29,7 @@ def named(unit: Unit) -> list[tuple[str, float, int]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*BUILT_IN, "module"])
 def test_every_trained_parameter_has_one_gradient(name: str) -> None:
     """All of whose numbers are counted, in an order that time allows."""
@@ -41,6 +42,7 @@ def test_every_trained_parameter_has_one_gradient(name: str) -> None:
         assert when[-1] == (0, 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_blocks_hand_out_their_gradients_as_autograd_does(name: str) -> None:
     """Counted on one block, and seen in a pass through the whole model; the embedding comes last, tied or not."""
@@ -87,6 +89,7 @@ class Pair(nn.Module):
         return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", [1, 2, 3])
 def test_shares_are_of_the_last_pass_of_a_unit(calls: int) -> None:
     """However often it is called: gradients of all its calls are added up."""
@@ -101,6 +104,7 @@ def test_what_nothing_uses_is_complete_from_the_start() -> None:
     assert named(unit)[0] == ("inner.0.idle", 0.0, 0)
 
 
+@pytest.mark.slow
 def test_a_parameter_that_is_held_in_parts_has_one_gradient() -> None:
     """As DDP sees it, whose buckets never cut it."""
     workload = WORKLOADS["module"]

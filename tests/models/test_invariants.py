@@ -81,6 +81,7 @@ def close(a: Tensor, b: Tensor) -> None:
     torch.testing.assert_close(a, b, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_every_parameter_is_in_exactly_one_unit_with_its_shape(task: Task) -> None:
     specs = [spec for unit in task.units for spec in unit.params]
     assert len({spec.name for spec in specs}) == len(specs)
@@ -90,6 +91,7 @@ def test_every_parameter_is_in_exactly_one_unit_with_its_shape(task: Task) -> No
     assert [unit.root for unit in task.units[1:]] == [False] * (len(task.units) - 1)
 
 
+@pytest.mark.slow
 def test_units_with_matrices_have_flops(task: Task) -> None:
     for unit in task.units:
         if any(spec.role in ("matrix", "head") for spec in unit.params):
@@ -97,6 +99,7 @@ def test_units_with_matrices_have_flops(task: Task) -> None:
             assert unit.backward_flops > 0
 
 
+@pytest.mark.slow
 def test_initial_parameters_repeat_and_are_not_shared(workload: Workload, task: Task) -> None:
     first = task.initial()
     again = workload.build(0, torch.float64, CPU).initial()
@@ -105,11 +108,13 @@ def test_initial_parameters_repeat_and_are_not_shared(workload: Workload, task: 
     assert all(torch.equal(value, again[name]) for name, value in task.initial().items())
 
 
+@pytest.mark.slow
 def test_initial_parameters_depend_on_the_seed(workload: Workload, task: Task) -> None:
     other = workload.build(1, torch.float64, CPU).initial()
     assert any(not torch.equal(value, other[name]) for name, value in task.initial().items())
 
 
+@pytest.mark.slow
 def test_float32_and_float64_start_from_the_same_numbers(workload: Workload, task: Task) -> None:
     single = workload.build(0, torch.float32, CPU)
     for name, value in single.initial().items():
@@ -121,7 +126,7 @@ def test_float32_and_float64_start_from_the_same_numbers(workload: Workload, tas
     torch.testing.assert_close(loss.double(), expected.double(), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 def test_batches_are_keyed_by_seed_worker_and_step(workload: Workload, task: Task) -> None:
     batch = task.batch(1, 2)
     assert same(batch, task.batch(1, 2))
@@ -130,11 +135,13 @@ def test_batches_are_keyed_by_seed_worker_and_step(workload: Workload, task: Tas
     assert not any(same(batch, other) for other in others)
 
 
+@pytest.mark.slow
 def test_batches_have_equal_shapes_on_all_workers(task: Task) -> None:
     shapes = {tuple(x.shape for x in task.batch(worker, step)) for worker in range(5) for step in range(2)}
     assert len(shapes) == 1
 
 
+@pytest.mark.slow
 def test_validation_batches_are_fixed_and_of_equal_size(workload: Workload, task: Task) -> None:
     assert len(task.validation) > 0
     other = workload.build(7, torch.float64, CPU)
@@ -144,6 +151,7 @@ def test_validation_batches_are_fixed_and_of_equal_size(workload: Workload, task
     assert torch.isfinite(task.judge(task.initial(), task.buffers(), task.validation[0]))
 
 
+@pytest.mark.slow
 def test_validation_does_not_depend_on_the_training_batch(workload: Workload, task: Task) -> None:
     if not hasattr(workload, "batch") or isinstance(workload, Teacher):
         return  # a teacher is judged without noise
@@ -152,6 +160,7 @@ def test_validation_does_not_depend_on_the_training_batch(workload: Workload, ta
     assert all(torch.equal(torch.as_tensor(a), torch.as_tensor(b)) for a, b in zip(mine, theirs, strict=True))
 
 
+@pytest.mark.slow
 def test_slots_are_cut_from_one_row_of_examples(workload: Workload, task: Task) -> None:
     """Slot 1 of batches of n holds the examples n to 2n - 1, whatever n is."""
     if isinstance(workload, Teacher):  # a fixed difference between slots is no matter of examples
@@ -164,6 +173,7 @@ def test_slots_are_cut_from_one_row_of_examples(workload: Workload, task: Task) 
         assert same(tuple(parts), double.batch(1, step))
 
 
+@pytest.mark.slow
 def test_loss_of_joined_batches_is_the_mean_of_their_losses(task: Task) -> None:
     params = task.initial()
     batches = [task.batch(worker, 0) for worker in range(3)]
@@ -175,6 +185,7 @@ def test_loss_of_joined_batches_is_the_mean_of_their_losses(task: Task) -> None:
     compare(task.loss(params, joined), mean)
 
 
+@pytest.mark.slow
 def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:
     params, micro = task.initial(), MicroBatch(task.batch(0, 0), RngKey(0, 0))
     grads = compute_gradients(
@@ -191,7 +202,7 @@ def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:
         torch.testing.assert_close((grads[name] * direction).sum(), slope.double(), rtol=rtol, atol=atol)
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow
 @pytest.mark.parametrize("own_params", [False, True])
 def test_vmap_of_the_gradient_is_the_loop(task: Task, own_params: bool) -> None:
     if task.differentiate is not None:
@@ -214,5 +225,6 @@ def test_vmap_of_the_gradient_is_the_loop(task: Task, own_params: bool) -> None:
             close(grads[name][w], expected[name])
 
 
+@pytest.mark.slow
 def test_settings_survive_plain_data(workload: Workload) -> None:
     assert type(workload).model_validate(workload.model_dump(mode="json")) == workload

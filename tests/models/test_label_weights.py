@@ -95,7 +95,7 @@ def test_steps_equal_those_of_the_trainer(changes, corpus, trainer, tmp_path):
     assert planned.query("purpose == 'label_count' and step == 1")["sent_bytes_total"].sum() == 8 * messages
 
 
-@pytest.mark.exhaustive(keep=["diloco", "async_server", "split_learning"])
+@pytest.mark.cover(1, ids=["diloco", "async_server", "split_learning"])
 @pytest.mark.parametrize("name", ["diloco", "async_server", "split_learning", "fedavg", "gossip", "gradient_coding"])
 def test_independent_replicas_weight_their_own_labels(name, corpus, tmp_path):
     changes = {"schedule": {"name": name}, "mesh": {"replicas": 3}}
@@ -112,7 +112,7 @@ def test_equal_weights_need_no_collective_and_are_noted(corpus, tmp_path):
     assert "equal weights" in str(run.record.environment["notes"])
 
 
-@pytest.mark.exhaustive(keep=["inline"])
+@pytest.mark.cover(1, ids=["inline"])
 @pytest.mark.parametrize("engine", ["inline", "ray"])
 @pytest.mark.parametrize("mesh", [{"replicas": 2, "shards": 2}, {"replicas": 2, "stages": 2}], ids=str)
 def test_resumed_run_equals_a_retimed_one(mesh, engine, corpus, tmp_path, request):

@@ -48,9 +48,8 @@ def built(name: str) -> Task:
     return build_task(scenario(name, (1, 2)))
 
 
-@pytest.mark.limit(22)
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(9)
 @pytest.mark.parametrize(("engine", "mesh"), [("stacked", (2, 1)), ("inline", (1, 2))], ids=str)
 @pytest.mark.parametrize("name", LAYERS)
 def test_layer_training_matches_a_plain_loop(name: str, mesh: tuple[int, int], engine: str) -> None:
@@ -66,7 +65,8 @@ def test_layer_training_matches_a_plain_loop(name: str, mesh: tuple[int, int], e
     assert len(task.buffers()) == LAYERS[name].buffers
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow
+@pytest.mark.cover(30)
 @pytest.mark.parametrize("name", LAYERS)
 def test_layer_parameters_get_the_expected_roles(name: str) -> None:
     task = built(name)
@@ -82,8 +82,8 @@ def test_layer_parameters_get_the_expected_roles(name: str) -> None:
     assert all(any(key.endswith(end) for key in found) for end in wanted)
 
 
-@pytest.mark.limit(22)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(13)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in WRITTEN_OUT)) for name in LAYERS]
 )

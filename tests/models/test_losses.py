@@ -57,8 +57,8 @@ def built(name: str) -> Task:
     return build_task(scenario(name))
 
 
-@pytest.mark.limit(8)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("name", LOSSES)
 def test_workers_are_trained_on_the_mean_of_their_own_losses(name: str) -> None:
     params, expected, _ = plain_loop(scenario(name), built(name))
@@ -68,7 +68,8 @@ def test_workers_are_trained_on_the_mean_of_their_own_losses(name: str) -> None:
         close(params, ours)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(8)
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_word_that_batches_may_be_joined_is_held_against_what_they_are(name: str) -> None:
     joining = scenario(name, "stacked", joins=True)

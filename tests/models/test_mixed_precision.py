@@ -56,7 +56,7 @@ WORKLOADS = {
 }
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -142,7 +142,7 @@ TIMED = [
 
 
 @pytest.mark.filterwarnings("ignore:.*CUDA is not available")
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
 @pytest.mark.parametrize(("name", "changes", "expected"), TIMED)
 def test_matmuls_are_timed_in_their_own_dtypes(name, changes, expected):
     flops = Counter()

@@ -83,9 +83,8 @@ def close(one: dict[str, Tensor], other: dict[str, Tensor], tolerance: float = 1
         torch.testing.assert_close(x, other[key], rtol=0, atol=tolerance)
 
 
-@pytest.mark.limit(3)
-@pytest.mark.slow
 @pytest.mark.cover(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None:
     ours = run(name, mesh)
@@ -96,7 +95,8 @@ def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None
     assert moved == {spec.name for unit in ours.task.units for spec in unit.params if spec.trained}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> None:
     ours = run(name, (4, 1))
     shared = ours.task
@@ -115,8 +115,8 @@ def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> N
     assert len(changing) == MODELS[name].changing
 
 
-@pytest.mark.sample(1)
-@pytest.mark.cover(1)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     """Each worker's loss is differentiated by itself: what one engine adds up the other does, to rounding."""
@@ -127,7 +127,7 @@ def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     assert one.ledger_sha256 == other.ledger_sha256
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.slow
 def test_ray_equals_inline() -> None:
@@ -145,7 +145,7 @@ def test_bytes_match_fsdp2(name: str) -> None:
 
 
 @pytest.mark.external
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_bytes_match_ddp(name: str) -> None:
     """DDP cuts its buckets by size; buffers are sent for each number format. Together they hold the same."""
 
@@ -162,12 +162,13 @@ def test_bytes_match_ddp(name: str) -> None:
     assert by_kind(theirs.steps[-1]) == by_kind(ours.seen)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 def test_flops_match_the_closed_form(name: str, model: Model) -> None:
     assert sum(unit.forward_flops for unit in task(name).units) == model.forward_flops(BATCH)
     assert not [note for note in task(name).notes if "not counted" in note]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 def test_dry_run_matches_run_flops_and_bytes(name: str, model: Model) -> None:
     planned = plan(model.scenario((2, 2)))
@@ -187,13 +188,13 @@ def test_dry_run_matches_run_buffer_shapes(name: str) -> None:
     assert {key: x.shape for key, x in planned.buffers().items()} == {key: x.shape for key, x in ours.buffers().items()}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 def test_parameters_get_the_expected_roles(name: str, model: Model) -> None:
     specs = [spec for unit in task(name).units for spec in unit.params]
     assert {spec.name: spec.role for spec in specs if spec.role != "vector"} == model.roles
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(3)
 @pytest.mark.slow
 def test_muon_training_matches_across_engines_and_meshes(name: str, model: Model) -> None:
     """Kernels flattened, experts one by one: stacked and inline agree, whatever the mesh."""

@@ -97,6 +97,7 @@ CASES: dict[str, tuple[type[nn.Module], Any, dict[str, WeightLayout]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 @pytest.mark.parametrize("case", CASES)
 def test_uses(case: str, device: str) -> None:

@@ -74,7 +74,7 @@ WORKLOADS = {
 MESHES = {"tied": {"replicas": 2, "shards": 2}, "batch_norm": {"replicas": 2}, "frozen_first": {"shards": 2}}
 
 
-@pytest.mark.limit(5)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_stages_train_as_the_whole_module_and_as_planned(name, train):
     mesh = MESHES.get(name, {})
@@ -175,6 +175,7 @@ def on_text(tmp_path):
     return lambda model: {**fixed, "model": model, "config": CONFIGS[model]}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("model", ["gpt2", "llama"])
 def test_transformers_train_in_stages(model, train, on_text):
     staged = train(on_text(model), {"stages": 2})

@@ -76,6 +76,7 @@ def in_order(blocks: Sequence[nn.Module], x: Tensor) -> Tensor:
 # -- backward by unit --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", DEVICES)
 def test_backward_flops_are_those_of_each_unit(device: str) -> None:
     """Not in proportion to forward: the root's input layer makes one gradient, the units two."""
@@ -120,6 +121,7 @@ def test_a_checkpoint_over_units_runs_each_of_them_again(reentrant: bool, device
     assert all(unit.calls == 1 and unit.differentiated for unit in found.units)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reentrant", [True, False])
 def test_a_checkpoint_within_a_unit_is_the_units(reentrant: bool) -> None:
     class Inner(nn.Linear):
@@ -191,6 +193,7 @@ def test_a_unit_whose_parameters_are_all_in_units_within_gives_its_work_to_what_
     assert found.calls == ("blocks.0.own", "blocks.0.inner", "blocks.0.own")
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(data=st.data(), depth=st.integers(1, 4))
 def test_any_route_through_units_is_booked_call_by_call(data: st.DataObject, depth: int) -> None:
@@ -217,6 +220,7 @@ def test_any_route_through_units_is_booked_call_by_call(data: st.DataObject, dep
     assert calls == {"root": 1, **{f"blocks.{i}": route.count(i) for i in range(depth)}}
 
 
+@pytest.mark.slow
 def test_the_sum_over_units_is_the_whole() -> None:
     """What a counter without owners finds."""
     torch.manual_seed(0)
@@ -258,6 +262,7 @@ def test_without_parameters_of_its_own_there_is_no_root() -> None:
     assert flops(found) == {"0": (ONE, ONE), "1": (ONE, 2 * ONE)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trained", [True, False])
 @pytest.mark.parametrize("device", DEVICES)
 def test_a_unit_that_is_used_without_being_called_is_none(device: str, trained: bool) -> None:
@@ -314,6 +319,7 @@ class InNumpy(torch.autograd.Function):
         return torch.from_numpy(grads[0].numpy() @ ctx.saved_tensors[0].numpy().T), None
 
 
+@pytest.mark.slow
 def test_what_could_not_be_counted_is_noted_of_both_passes() -> None:
     found = measured(Net(lambda blocks, x: InNumpy.apply(x, blocks[0].weight)), NAMES)
     (line,) = found.notes

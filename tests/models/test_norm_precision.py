@@ -47,8 +47,8 @@ def train(chosen):
         return engine.parameters(), last.report
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("model", [batch_norm, frozen_batch_norm, checkpointed_batch_norm, instance_norm])
 @pytest.mark.parametrize(
     ("dtype", "param_dtype"), [("float32", "bfloat16"), ("float32", "float16"), ("float64", "bfloat16")]

@@ -87,7 +87,8 @@ def list_documents(tokens):
     return {i for i in range(len(ROWS)) if f"<{i:03}>" in text}
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(11)
 @pytest.mark.parametrize(
     ("kind", "settings", "by", "whole"),
     [
@@ -244,6 +245,7 @@ FLOWER = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("alpha", FLOWER)
 def test_dirichlet_matches_flower(alpha):

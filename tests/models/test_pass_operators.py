@@ -40,6 +40,7 @@ def measure(build, device):
     return segment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "share", "forward_passes"),
     [

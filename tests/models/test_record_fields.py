@@ -53,6 +53,7 @@ def save(tmp_path):
     return lambda *rows: write(tmp_path / "data.jsonl", rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "fields", "expected", "unused"),
     [
@@ -287,6 +288,7 @@ def test_error_proposes_tokens(save):
         load(save({"tokens": [1, 2], "name": "x"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [{"id": "x", "stars": 5, "review": "T"}, {"title": "a b", "url": "u", "content": "T"}])
 def test_error_proposes_text_if_nothing_else_is_content(row, save):
     workload = Transformers(model="llama", corpus=save(row))
@@ -295,6 +297,7 @@ def test_error_proposes_text_if_nothing_else_is_content(row, save):
     assert bytes(to_contents(paste(str(caught.value), workload)._read_corpus()).tokens.tolist()) == b"T\n"
 
 
+@pytest.mark.slow
 def test_note_proposes_a_role_for_a_dropped_context(save):
     workload = Transformers(model="llama", corpus=save({"instruction": "Q", "context": "C", "output": "A"}))
     (note,) = workload._read_corpus().notes
@@ -303,6 +306,7 @@ def test_note_proposes_a_role_for_a_dropped_context(save):
     assert "--set" not in note  # the role is taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data.jsonl", pytest.param("data.parquet", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("others", "expected"),

@@ -17,7 +17,7 @@ __all__ = ["call"]  # a fixture
 CASES = [("ResNet-18", "inline"), ("LoRA transformer", "inline"), ("ResNet-18", "stacked"), ("nanoGPT", "stacked")]
 
 
-@pytest.mark.exhaustive(keep=["stacked", "LoRA"])
+@pytest.mark.cover(1, ids=["stacked", "LoRA"])
 @pytest.mark.parametrize(("name", "engine"), CASES, ids=str)
 @pytest.mark.slow
 def test_a_killed_run_of_a_users_model_goes_on_to_the_same_bits(

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from simdist._src.models.rng import sample_indices, seed_global_rngs
 
 
+@pytest.mark.slow
 @given(st.integers(0, 200), st.integers(1, 40), st.integers(1, 10**9), st.integers(1, 50))
 def test_an_example_is_drawn_by_its_place_alone(first: int, count: int, below: int, step: int) -> None:
     """Whoever asks for it, with however many others."""
@@ -98,6 +99,7 @@ def test_the_global_state_is_restored_after_contexts_have_ended_out_of_order() -
 DRAWS = [lambda: torch.rand(1), lambda: np.random.rand(), random.random, lambda: None]  # noqa: NPY002 - as above
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", DRAWS, ids=["torch", "numpy", "random", "nothing"])
 def test_it_is_seen_whether_anything_was_drawn(draw: object) -> None:
     assert callable(draw)

@@ -29,6 +29,7 @@ def test_loss_and_gradient_vanish_at_the_optimum() -> None:
     assert all(not grad.any() for grad in grads.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spectrum", "expected"),
     [(2.0, [1, 1 / 4, 1 / 9, 1 / 16]), ((3.0, 0.5), [3.0, 0.5, 0.0, 0.0]), (0.0, [1, 1, 1, 1])],

@@ -35,7 +35,8 @@ def test_batch_without_labels_has_no_gradient_but_divergence_stays_nan(loss):
     assert skip_empty_means(lambda: loss(scores * math.nan, labels * 0)).isnan()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -59,6 +60,7 @@ def test_reported_losses_are_means_over_batches_with_labels(changes, tmp_path):
     np.testing.assert_allclose([*losses, run.summary["final_val_loss"]], math.log(8), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_validation_is_per_label_and_unequal_counts_are_noted():
     task = build_task(scenario(validation="sequences"))
     total, count = task.score(task.initial(), {}, task.validation)["loss"]
@@ -67,6 +69,7 @@ def test_validation_is_per_label_and_unequal_counts_are_noted():
     assert "equal weights" in str(task.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 9, 15, 16, 300])
 def test_validation_covers_every_example(count):
     assert sorted(torch.cat(split_indices(count, 1, 100)[1]).tolist()) == [*range(count)]
@@ -80,6 +83,7 @@ def test_unused_image_folder_is_noted(unused, tmp_path):
     assert str(tmp_path / unused.removesuffix("/cat")) in note
 
 
+@pytest.mark.slow
 def test_validation_without_any_label_is_rejected():
     with pytest.raises(InputError, match=r"workload\.validation_batches"):
         build_task(scenario(validation="none_labeled"))
@@ -95,8 +99,8 @@ def test_lockstep_records_the_flops_of_the_slowest_replica():
             assert flops == pytest.approx(2 * (4 * 4 + 4 * 8) * max(sum(lengths[:2]), sum(lengths[2:])))
 
 
-@pytest.mark.sample(1)
-@pytest.mark.exhaustive(keep=["^inline", "diloco"])
+@pytest.mark.slow
+@pytest.mark.cover(1, ids=["^inline", "diloco"])
 @pytest.mark.parametrize("changes", [{"schedule": {"name": "diloco", "every": 3}}, {"mesh": {"stages": 2}}], ids=str)
 @pytest.mark.parametrize("engine", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
 def test_resumed_run_equals_a_retimed_one(changes, engine, tmp_path, request):
@@ -117,6 +121,7 @@ def test_resumed_run_equals_a_retimed_one(changes, engine, tmp_path, request):
     assert np.ptp(whole.steps["compute_seconds"]) > 0.05 * whole.steps["compute_seconds"].mean()
 
 
+@pytest.mark.slow
 def test_event_driven_workers_are_timed_by_their_own_batches(tmp_path):
     slow = {"device": "custom", "peak_flops": 1, "mfu": 1}
     engine = {"name": "inline", "lockstep": False}

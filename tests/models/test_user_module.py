@@ -50,6 +50,7 @@ def roles(task: ModuleTask) -> dict[str, str]:
     return {spec.name: spec.role for unit in task.units for spec in unit.params}
 
 
+@pytest.mark.slow
 def test_elements_of_the_outermost_list_are_units() -> None:
     task = build()
     assert units(task) == {
@@ -60,6 +61,7 @@ def test_elements_of_the_outermost_list_are_units() -> None:
     assert [unit.root for unit in task.units] == [True, False, False]
 
 
+@pytest.mark.slow
 def test_sequential_has_a_unit_per_layer_and_no_root() -> None:
     task = build(model="make_sequential")
     assert units(task) == {"0": ["0.weight", "0.bias"], "2": ["2.weight", "2.bias"]}
@@ -90,12 +92,14 @@ def test_roles_follow_the_layers_and_can_be_overridden() -> None:
         build(roles={"head.*": "matrix"})
 
 
+@pytest.mark.slow
 def test_parameters_are_held_in_one_or_two_dimensions() -> None:
     shapes = {name: tuple(value.shape) for name, value in build().initial().items()}
     assert shapes["conv.weight"] == (2, 3)
     assert shapes["scale"] == (1,)
 
 
+@pytest.mark.slow
 def test_flops_by_unit_equal_the_closed_form() -> None:
     root, first, second = build().units
     assert first.forward_flops == second.forward_flops == 4 * 2 * 12 * 12
@@ -106,6 +110,7 @@ def test_flops_by_unit_equal_the_closed_form() -> None:
     assert total == pytest.approx(4 * 2 * (6 * 2 * 3 + 2 * (2 * 144 + 36)))
 
 
+@pytest.mark.slow
 def test_functions_are_stored_as_paths_that_lead_back() -> None:
     user = load_file(FILE)
     given = ModuleWorkload(model=user.make_net, loss=user.cross_entropy, dataset=user.make_data, batch=4)
@@ -131,6 +136,7 @@ def test_what_cannot_be_named_is_refused(thing: object) -> None:
         ModuleWorkload(model=thing, loss="a:b", dataset="a:b")
 
 
+@pytest.mark.slow
 def test_random_state_of_the_process_is_left_alone() -> None:
     torch.manual_seed(5)
     expected = torch.rand(3)
@@ -139,7 +145,7 @@ def test_random_state_of_the_process_is_left_alone() -> None:
     assert torch.equal(torch.rand(3), expected)
 
 
-@pytest.mark.sample(21)
+@pytest.mark.slow(quick=21)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -213,6 +219,7 @@ def test_what_a_module_draws_is_keyed_by_slot_and_step(model: str) -> None:
     assert len(seen) == 4, "the same examples, with other numbers for every slot"
 
 
+@pytest.mark.slow
 def test_the_model_is_judged_in_eval_mode_and_alike_every_time() -> None:
     task = build(model="make_dropout")
     plain = task.module.eval()
@@ -224,6 +231,7 @@ def test_the_model_is_judged_in_eval_mode_and_alike_every_time() -> None:
     assert len({float(noisy.judge(noisy.initial(), {}, noisy.validation[0])) for _ in range(3)}) == 1
 
 
+@pytest.mark.slow
 def test_buffers_that_training_changes_are_handed_in_and_out() -> None:
     task = build(model="make_batch_norm")
     before = task.buffers()
@@ -256,6 +264,7 @@ def test_buffers_of_another_format_keep_it() -> None:
     assert task.initial()["weight"].dtype == torch.float64
 
 
+@pytest.mark.slow
 def test_a_module_in_the_runs_format_is_taken_as_it_is() -> None:
     task = settings(model="make_double").build(0, torch.float64, CPU)
     assert {x.dtype for x in task.initial().values()} == {torch.float64}
@@ -290,6 +299,7 @@ def test_a_parameter_that_is_reached_later_fails_the_run_with_what_to_write() ->
         many()
 
 
+@pytest.mark.slow
 def test_joined_matrices_can_be_held_apart() -> None:
     whole, apart = build(model="make_attention"), build(model="make_attention", split={"*in_proj_weight": 3})
     assert specs(whole)["attn.in_proj_weight"].shape == (24, 8)
@@ -308,6 +318,7 @@ def test_a_module_may_return_its_loss() -> None:
     assert loss_of(task) == pytest.approx(float(expected.detach()), rel=1e-6)
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", ["cross_entropy", "sum_loss", "contrastive", "masked"])
 def test_every_worker_is_differentiated_by_itself(loss: str) -> None:
@@ -367,6 +378,7 @@ def test_a_false_word_that_batches_may_be_joined_fails_the_run(loss: str) -> Non
         list(engine.steps(1, 5))
 
 
+@pytest.mark.slow
 def test_a_true_word_joins_batches_and_changes_nothing_but_rounding() -> None:
     found = []
     for joins in (False, True):
@@ -405,6 +417,7 @@ def test_a_torchvision_that_does_not_fit_torch_is_told_with_what_to_install(
             workload.build(0, torch.float32, CPU)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_dtype", [None, torch.float32])
 def test_mixed_precision_gives_a_target_the_dtype_of_the_output(output_dtype) -> None:
     task = build(loss="distance_to_target")

@@ -203,7 +203,7 @@ def train_losses(model, rule, out, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.limit(3)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("key", RULES)
 def test_a_fused_twin_trains_alike(key, tmp_path):
     losses = [

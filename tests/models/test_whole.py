@@ -56,8 +56,8 @@ def as_the_plain_loop(model: str, mesh: tuple[int, int], **changes: Any) -> None
             torch.testing.assert_close(found[key], x, rtol=0, atol=1e-10)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("mesh", [(2, 1), (1, 2)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
 def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None:

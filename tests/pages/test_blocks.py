@@ -165,7 +165,7 @@ def _validate_script_command(words: list[str]) -> None:
             start(run_name="__main__")
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow
 @pytest.mark.parametrize("block", SHELL, ids=str)
 def test_shell_block_is_valid(block: Block, workspace: Path) -> None:
     found = commands(block)
@@ -175,7 +175,7 @@ def test_shell_block_is_valid(block: Block, workspace: Path) -> None:
         validate_command(words)
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
 def test_scenario_docstring_commands_are_valid(file: Path, workspace: Path) -> None:
     blocks = docstring_blocks(file)
@@ -185,6 +185,7 @@ def test_scenario_docstring_commands_are_valid(file: Path, workspace: Path) -> N
         validate_command(words)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_inline_commands_are_valid(page: str) -> None:
     for line in inline_commands(page):
@@ -203,6 +204,7 @@ def test_every_block_declares_its_language() -> None:
     assert [block for block in BLOCKS if block.language == "text" and "\n$ " in f"\n{block.text}"] == []
 
 
+@pytest.mark.slow
 def test_skip_list_has_no_stale_entries() -> None:
     every = [" ".join(words) for block in SHELL for words in commands(block)]
     assert [start for start in NOT_RUN if not any(line.startswith(start) for line in every)] == []
@@ -212,7 +214,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     assert {key_of(block) for block in BLOCKS if block.language == "yaml"} == SHOWN.keys()
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block",
     [

@@ -24,7 +24,7 @@ PUBLISHED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # includes the download
 @pytest.mark.parametrize(
-    "name", [pytest.param("./tiny", marks=pytest.mark.external), pytest.param(PUBLISHED, marks=pytest.mark.exhaustive)]
+    "name", [pytest.param("./tiny", marks=pytest.mark.external), pytest.param(PUBLISHED, marks=pytest.mark.cover(0))]
 )
 def test_adapter_is_trained_on_ray_and_reloaded_with_peft(call, tmp_path, name, warm_actors):
     torch.manual_seed(0)

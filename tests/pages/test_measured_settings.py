@@ -51,6 +51,7 @@ def find_citing_sections(text):
     return [heading for heading, body in sections if CITATION.search(body) and SETTINGS_BLOCK.search(body)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", CLAIMS, ids=lambda claim: f"{claim.place}-{claim.method}")
 def test_presented_settings_are_the_measured_ones(claim):
     measured = claim.measured()
@@ -73,6 +74,7 @@ def test_citing_sections_are_recognized():
     assert find_citing_sections(text) == ["", "Command"]
 
 
+@pytest.mark.slow
 def test_every_place_that_cites_a_study_is_listed():
     sources = [*ROOT.glob("scenarios/**/*.py"), *ROOT.glob("simdist/**/*.py"), *ROOT.glob("simdist/**/*.txt")]
     places = {file.relative_to(ROOT).as_posix() for file in sources if CITATION.search(file.read_text("utf-8"))}
@@ -98,7 +100,7 @@ def test_each_rank_in_the_findings_has_its_own_loss():
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_recipe_snippet_trains_as_in_the_study(tmp_path):
     runs = read_recipe_runs()
     stored = runs[(runs.method == find_best_recipe()) & (runs.seed == 0)].sort_values("steps").iloc[0]

@@ -95,6 +95,7 @@ def _in_repository(monkeypatch):
     monkeypatch.chdir(ROOT)
 
 
+@pytest.mark.slow
 def test_conflicts_are_recognized():
     lines = [
         ("a", "simdist sweep scenarios/quickstart.py --over seed=0,1 --out runs/ranks"),

@@ -68,7 +68,7 @@ def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
 
 
 # These pages run whole studies or measurements, which other tests run at a smaller size.
-@pytest.mark.exhaustive(keep=["^(?!docs/(findings|costs))"])
+@pytest.mark.cover(ids=["^(?!docs/(findings|costs))"])
 @pytest.mark.parametrize("page", [page for page in GUIDES if page != PLANNING])
 def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_path: Path) -> None:
     populate(tmp_path, page)
@@ -111,7 +111,7 @@ def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp
     assert status == 0, errors
 
 
-@pytest.mark.exhaustive(keep=["^README", "^docs/tutorial"])
+@pytest.mark.cover(ids=["^README", "^docs/tutorial"])
 @pytest.mark.parametrize("page", QUOTING)
 def test_a_page_shows_what_its_commands_print(
     page: str, run: Callable[[Block], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

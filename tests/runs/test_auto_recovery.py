@@ -210,7 +210,7 @@ def nodes() -> Iterator[Any]:
         yield cluster
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("_", ROUNDS)
 def test_run_recovers_exactly_after_a_node_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, nodes: Any, expected: dict[str, Any]

@@ -62,7 +62,7 @@ def draw_changes(seed):
     }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("seed", range(12))
 def test_runs_retimings_and_plans_take_the_fastest_number(tmp_path, seed):
     changes = draw_changes(seed)
@@ -166,7 +166,7 @@ def test_no_slightly_longer_link_shortens_a_step_under_varying_conditions(condit
         assert farther >= 0.99 * nearer
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("changes", [WARM_UP, FAR, {}])
 def test_the_event_clock_takes_the_numbers_of_lockstep(tmp_path, changes):
     lockstep = train(tmp_path / "lockstep", changes)

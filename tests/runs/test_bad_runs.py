@@ -69,6 +69,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 # -- refused: nothing has been run, nothing is left -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_out_path_with_unrelated_files_is_rejected_and_unchanged(call: Call, scenario: Path, tmp_path: Path) -> None:
     theirs = tmp_path / "thesis"
     theirs.mkdir()
@@ -96,6 +97,7 @@ def test_runs_are_never_overwritten(call: Call, scenario: Path, tmp_path: Path) 
     assert sorted(folder.name for folder in (tmp_path / "runs").iterdir()) == ["run", "run-2", "run-3"]
 
 
+@pytest.mark.slow
 def test_unreachable_ray_address_is_rejected(call: Call, scenario: Path) -> None:
     with socket.socket() as busy:  # bound but not listening: connections are refused
         busy.bind(("127.0.0.1", 0))
@@ -117,6 +119,7 @@ def test_scenario_file_exception_is_reported_with_its_line(call: Call, tmp_path:
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_cuda_device_is_rejected_if_unavailable(
     call: Call, scenario: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +128,7 @@ def test_cuda_device_is_rejected_if_unavailable(
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_disconnected_network_is_rejected(call: Call, scenario: Path, tmp_path: Path) -> None:
     link = {"bandwidth": "1Gbit/s", "latency": "1ms"}
     graph: dict[str, Any] = {
@@ -156,6 +160,7 @@ def test_invalid_settings_leave_no_run_folder(
 # -- failed: exit 3, what has been done is kept -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "async_server"])
 def test_non_finite_loss_stops_the_run_and_saves_results(
     call: Call, scenario: Path, tmp_path: Path, schedule: str
@@ -225,9 +230,8 @@ def descendants(mark: str) -> list[str]:
     return found
 
 
-@pytest.mark.limit(1)
-@pytest.mark.slow
 @pytest.mark.cover(1)
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="looks for processes in /proc")
 @pytest.mark.parametrize(
     ("engine", "schedule"),

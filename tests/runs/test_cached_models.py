@@ -47,6 +47,7 @@ def test_an_actor_starts_from_the_drivers_head_or_says_so(driver, actor, monkeyp
     assert ["'1.weight'" in text for text in take_notices()] == ([] if actor == "new" else [True])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "warnings"), [(make_model, 1), (make_isolated_model, 0)])
 def test_a_second_call_that_gives_another_head_warns(model, warnings, capsys):
     scenario = make_scenario(False, workload=describe_module("Plain", model=model))

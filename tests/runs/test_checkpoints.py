@@ -26,6 +26,7 @@ __all__ = ["call", "copy_of", "whole"]  # fixtures
 # -- resume -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 2, 6])
 def test_a_killed_run_goes_on_to_the_same_folder(call: Call, whole: Path, after: int) -> None:
@@ -95,6 +96,7 @@ def _edit(folder: Path, **changes: Any) -> None:
     (folder / "manifest.json").write_text(json.dumps({**manifest, **changes}))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "message"),
@@ -171,6 +173,7 @@ def test_two_processes_never_share_a_folder(call: Call, whole: Path) -> None:
     assert (folder / "checkpoints").exists()
 
 
+@pytest.mark.slow
 def test_an_irregular_run_without_checkpoints_begins_again(call: Call, tmp_path: Path) -> None:
     file = tmp_path / "scenario.yaml"
     data = scenario(steps=4, mesh={"replicas": 3, "shards": 1}, schedule={"name": "async_server"}).to_dict()
@@ -183,6 +186,7 @@ def test_an_irregular_run_without_checkpoints_begins_again(call: Call, tmp_path:
     same_run(tmp_path / "whole", tmp_path / "killed")
 
 
+@pytest.mark.slow
 def test_run_without_a_checkpoint_section_of_old(tmp_path: Path) -> None:
     """Scenario files of earlier versions have none."""
     old = scenario(steps=1).to_dict()

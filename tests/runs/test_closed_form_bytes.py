@@ -212,7 +212,7 @@ CASES = [
 ]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "mesh", "wire"), CASES, ids=lambda x: "-".join(x.values()) if isinstance(x, dict) else str(x)
 )
@@ -220,7 +220,7 @@ def test_the_ledger_is_the_closed_form(optimizer: str, mesh: tuple[int, int], wi
     assert_closed_form(optimizer, mesh, wire)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [True, False])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_gathering_again_or_not_is_booked(mesh: tuple[int, int], reshard: bool) -> None:

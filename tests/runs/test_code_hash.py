@@ -61,6 +61,7 @@ def test_what_a_class_uses_counts_and_nothing_else(tmp_path: Path, old: str, new
     assert (code(tmp_path / "after", FILE.replace(old, new), HELP.replace(old, new)) != before) == other
 
 
+@pytest.mark.slow
 def test_results_of_other_code_are_never_taken_for_those_of_the_new(tmp_path: Path) -> None:
     file = tmp_path / "halving.py"
     file.write_text(

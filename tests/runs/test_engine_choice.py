@@ -87,7 +87,7 @@ def test_a_run_stores_its_choice(tmp_path):
     assert run.scenario.engine.name == run.summary["engine"] == "stacked"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(("first", "second"), [("stacked", "inline"), ("inline", "stacked")])
 @pytest.mark.parametrize(
     "changes",

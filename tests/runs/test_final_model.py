@@ -87,6 +87,7 @@ CASES = {
 }
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_saved_model_reproduces_the_validation_loss(case, tmp_path):
@@ -98,7 +99,7 @@ def test_the_saved_model_reproduces_the_validation_loss(case, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ray_sweeps_and_resumed_runs_save_the_same_bytes(cluster, tmp_path):
     whole = simdist.run(scenario(), tmp_path / "whole", progress=False)
     stopped = simdist.run(scenario(), tmp_path / "cut", on_step=lambda row: row["step"] == 1, progress=False)
@@ -132,6 +133,7 @@ def get_shared():
     return SHARED
 
 
+@pytest.mark.slow
 def test_a_later_run_of_the_same_module_leaves_a_result_unchanged(tmp_path):
     first = simdist.run(scenario(get_shared, steps=1), tmp_path / "first", progress=False)
     simdist.run(scenario(get_shared, steps=1), tmp_path / "second", progress=False)

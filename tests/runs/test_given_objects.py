@@ -130,11 +130,11 @@ CASES = [
     ("penalty", "float64"),
     pytest.param("plain", "lora", marks=pytest.mark.slow),
     pytest.param("net", "ray", marks=pytest.mark.slow),
-    pytest.param("backbone", "ray-event", marks=[pytest.mark.slow, pytest.mark.exhaustive]),
+    pytest.param("backbone", "ray-event", marks=[pytest.mark.slow, pytest.mark.cover(0)]),
 ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("kind", "setting"), CASES)
 def test_shared_module_is_unchanged_and_trains_like_a_new_one(kind, setting, train, request):
     if "ray" in setting:
@@ -172,7 +172,8 @@ CALLS = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("call", CALLS)
 def test_every_entry_point_leaves_objects_unchanged(call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -189,11 +190,13 @@ def test_objects_are_unchanged_after_a_failure(error, train):
         train(make_scenario("shared_backbone", {"dtype": "float64"}), on_step=fail)
 
 
+@pytest.mark.slow
 def test_rejected_module_is_unchanged(train):
     with assert_unchanged(), pytest.raises(InputError, match="calls"):
         train(make_scenario("shared_counting"))
 
 
+@pytest.mark.slow
 def test_tasks_of_one_module_are_independent(train):
     """A run builds its model again on the meta device, and a callback may start another run."""
     scenario = make_scenario("shared_plain")
@@ -230,7 +233,8 @@ CUSTOM = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", CUSTOM)
 def test_custom_objects_start_every_run_alike(name, train):
     base = dict(make_scenario("fresh_plain"))
@@ -274,6 +278,7 @@ def test_weights_that_cannot_be_sent_must_match(width, limit, other_weights, mon
         inputs.install_tensors(make_scenario("shared_plain"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["fresh_net", "fresh_large", "fresh_backbone", "fresh_lazy"])
 def test_new_module_is_neither_copied_nor_kept(model):
     with open_loan() as loan:

@@ -54,7 +54,8 @@ def same_whatever_the_generators_hold(scenario: Scenario) -> None:
 IN_TURN = [(name, ("inline", "stacked")[at % 2]) for at, name in enumerate(WORKLOADS)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize(("name", "engine"), IN_TURN)
 def test_workloads_draw_from_keyed_streams_alone(name: str, engine: str) -> None:
     workload = WORKLOADS[name]
@@ -72,7 +73,7 @@ def test_workloads_draw_from_keyed_streams_alone(name: str, engine: str) -> None
     )
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_users_models_draw_what_their_place_says(name: str) -> None:
@@ -80,8 +81,8 @@ def test_users_models_draw_what_their_place_says(name: str) -> None:
     same_whatever_the_generators_hold(MODELS[name].scenario((2, 1), steps=2, evaluation={"every": 1}))
 
 
-@pytest.mark.sample(1)
-@pytest.mark.limit(24)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_rules_draw_from_keyed_streams_alone(case: Case) -> None:
     """Whoever draws from a global generator moves it on."""

@@ -121,7 +121,8 @@ PHASES = {
 }
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("phase", PHASES)
 def test_signal_stops_the_caller_and_keeps_every_finished_step(phase, before_call, whole):
     *where, steps = PHASES[phase]
@@ -133,7 +134,8 @@ def test_signal_stops_the_caller_and_keeps_every_finished_step(phase, before_cal
     assert Path("run/model/model.safetensors").is_file()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("schedule", ["every_step", "gossip"])
 @pytest.mark.parametrize("number", signals.SIGNALS)
 def test_each_signal_in_the_last_step_raises_and_the_next_call_runs(number, schedule):
@@ -146,6 +148,7 @@ def test_each_signal_in_the_last_step_raises_and_the_next_call_runs(number, sche
         assert read_state(folder) == ("done", STEPS)
 
 
+@pytest.mark.slow
 def test_command_exits_with_130_after_a_signal_in_the_last_step(call, before_call):
     Path("in.yaml").write_text(make_scenario().to_yaml())
     before_call(LockstepRecord, "add", STEPS)
@@ -178,12 +181,14 @@ def test_signal_in_a_failing_step_is_not_reported_as_a_failure():
     assert read_state() == ("failed", 1)
 
 
+@pytest.mark.slow
 def test_signal_in_the_step_that_a_callback_stops_keeps_the_final_model():
     interrupt(simdist.run, make_scenario(), "run", on_step=lambda row: terminate() or True)
     assert read_state() == ("stopped", 1)
     assert Path("run/model/model.safetensors").is_file()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("window", "state"), [(0, ("interrupted", 2)), (1000, ("interrupted", 3))])
 def test_second_signal_is_not_deferred_unless_it_is_a_duplicate(window, state, before_call, monkeypatch):
     monkeypatch.setattr(signals, "DUPLICATE_SIGNAL_SECONDS", window)
@@ -192,6 +197,7 @@ def test_second_signal_is_not_deferred_unless_it_is_a_duplicate(window, state, b
     assert read_state() == state
 
 
+@pytest.mark.slow
 def test_second_signal_keeps_the_summary_of_a_finished_run(before_call, monkeypatch):
     monkeypatch.setattr(signals, "DUPLICATE_SIGNAL_SECONDS", 0)
     before_call(LockstepRecord, "add", STEPS)
@@ -200,6 +206,7 @@ def test_second_signal_keeps_the_summary_of_a_finished_run(before_call, monkeypa
     assert read_state() == ("done", STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "where", [(CheckpointManager, "latest", 2), (job_host, "build_engine", 2), (Session, "restore_rows", 1)]
 )
@@ -221,6 +228,7 @@ def test_signal_during_the_recovery_of_an_event_driven_run_keeps_its_steps(befor
     assert read_state() == ("interrupted", 3)
 
 
+@pytest.mark.slow
 def test_signal_that_also_ends_the_workers_starts_no_recovery(before_call):
     before_call(LockstepRecord, "add", 4, lambda: terminate() or lose_workers())
     interrupt(simdist.run, make_scenario(), "run")
@@ -228,6 +236,7 @@ def test_signal_that_also_ends_the_workers_starts_no_recovery(before_call):
     assert "recoveries" not in summary(Path("run"))
 
 
+@pytest.mark.slow
 def test_resume_that_cannot_start_keeps_the_saved_results(before_call):
     simdist.run(make_scenario(), "run", on_step=lambda row: row["step"] == 3, progress=False)
     before = contents(Path("run"))
@@ -237,6 +246,7 @@ def test_resume_that_cannot_start_keeps_the_saved_results(before_call):
     assert contents(Path("run")) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [(host_choice, "prepare_run"), (job_host, "build_engine"), (Session, "restore_rows")])
 def test_signal_while_a_resume_starts_changes_nothing_and_its_hint_has_the_overrides(where, before_call, call):
     simdist.run(make_scenario(), "run", progress=False)
@@ -250,6 +260,7 @@ def test_signal_while_a_resume_starts_changes_nothing_and_its_hint_has_the_overr
     assert simdist.load("run").scenario.label == "a 'b'"
 
 
+@pytest.mark.slow
 def test_signal_just_after_an_extension_removed_the_summary_writes_a_new_one(before_call):
     simdist.run(make_scenario(), "run", progress=False)
     before_call(Session, "warn_about_head_loss")
@@ -285,6 +296,7 @@ def test_hint_for_notebook_code_is_a_python_call(before_call, cell):
     assert "`simdist.resume('run')`" in interrupt(simdist.run, of(cell(CELL)), "run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "where", [(LockstepRecord, "add", STEPS), (recorder, "write_ledger", 1), (SweepObserver, "begin", 2)]
 )
@@ -297,6 +309,7 @@ def test_sweep_stops_after_its_finished_run_and_names_its_folder(where, before_c
     assert read_state("runs/a-sweep/seed=0") == ("done", STEPS)
 
 
+@pytest.mark.slow
 def test_signal_in_the_last_step_of_a_sweep_is_not_lost(before_call):
     before_call(LockstepRecord, "add", 2 * STEPS)
     assert "2 of 2" in interrupt(simdist.sweep, make_scenario(), {"seed": [0, 1]}, "out")
@@ -345,7 +358,7 @@ for work in (
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_sigterm_on_ray_during_a_recovery_and_after_disconnecting(warm_python, tmp_path):
     """In its own process, because Ray's disconnection would otherwise let SIGTERM end this one."""
     done = warm_python.run("-c", RAY_SCRIPT, cwd=tmp_path)

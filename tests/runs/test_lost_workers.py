@@ -29,6 +29,7 @@ from tests.runs.resumed_runs import HEARING, Call, call, copy_of, same_run, sett
 __all__ = ["call", "copy_of", "whole"]  # fixtures
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["async_server", "gossip"])
 def test_async_run_restarts_from_the_last_checkpoint_after_worker_loss(
@@ -84,6 +85,7 @@ def frail(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     return Frail.losses
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [{1}, {3}, {3, 4, 7}])
 def test_recovery_from_worker_loss_equals_an_uninterrupted_run(
@@ -98,6 +100,7 @@ def test_recovery_from_worker_loss_equals_an_uninterrupted_run(
     assert len(re.findall(r"Restarting .*checkpoint", news)) == len(lost)
 
 
+@pytest.mark.slow
 def test_restarts_from_one_checkpoint_are_limited_by_engine_retries(
     call: Call, whole: Path, frail: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,7 +194,7 @@ def test_full_disk_while_writing_results_keeps_the_last_checkpoint(
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["SIGTERM"])
+@pytest.mark.cover(ids=["SIGTERM"])
 @pytest.mark.parametrize(
     "name", ["SIGHUP", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGINT", "SIGTERM"))]
 )

@@ -79,6 +79,7 @@ def test_a_transfer_counts_once_it_has_arrived():
     assert replay(open_recording(log_steps([FORWARD, send(False)], [FORWARD])), describe()).seconds < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [100.0, 1e-3])
 def test_a_link_may_vary_above_its_nominal_rate(every):
     jitters = ({"sigma": 1.0, "every": every, "seed": seed, "common": True} for seed in range(6))

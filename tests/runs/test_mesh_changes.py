@@ -58,7 +58,7 @@ def test_each_step_is_counted_and_timed_on_its_own_mesh(tmp_path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["other topology"])
+@pytest.mark.cover(ids=["other topology"])
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -98,7 +98,7 @@ def test_a_run_on_three_meshes_resumes_retimes_and_reports(call, tmp_path, first
     assert "another mesh" in (tmp_path / "report" / "report.html").read_text()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("first", "second", "cause"),
     [

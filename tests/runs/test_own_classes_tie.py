@@ -96,8 +96,8 @@ def measure_plan(scenario):
     return estimate.step_seconds, estimate.ledger.total_bytes
 
 
-@pytest.mark.sample(1)
-@pytest.mark.limit(4)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("key", "name"), CASES)
 def test_copy_and_subclass_tie_with_the_original(key, name, tmp_path):
     rng = random.Random(f"{key} {name}")

@@ -22,6 +22,7 @@ def make_scenario(folder: Path, profile: str, **sections: Any) -> Scenario:
     return Scenario.from_dict({**base, **sections})
 
 
+@pytest.mark.slow
 def test_profile_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = make_scenario(tmp_path, "forward: 5ms")
     expected = build_job(scenario, build_task(scenario)).notes
@@ -38,6 +39,7 @@ def test_profile_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert any(note.startswith("compute.profile") for note in job.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "sections"),
     [

@@ -44,6 +44,8 @@ def build(**settings):
     return scenario, build_job(scenario, build_task(scenario))
 
 
+@pytest.mark.slow
+@pytest.mark.cover(11)
 @pytest.mark.parametrize(
     ("settings", "workers", "reason"),
     [
@@ -83,6 +85,7 @@ def test_the_default_streams_if_whole_models_take_half_of_any_memory(device, pla
     assert (explain_whole_model(scenario, job, 1, capacities) is None) == streams
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "shards", "line"),
     [
@@ -98,12 +101,14 @@ def test_a_run_says_that_it_streams_or_falls_back(engine, shards, line, capsys, 
     assert [line in text for text in lines] == ([True] if line else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "path"), [("Plain", "one unit"), ("Aliased", "'head.weight'")])
 def test_check_tries_a_module_that_the_driver_builds_whole(name, path, monkeypatch):
     monkeypatch.setattr(streaming_choice, "_explain_default", lambda *_: None)
     assert path in check_scenario(build(workload=describe_module(name))[0]).partition("# gathers:")[2].splitlines()[0]
 
 
+@pytest.mark.slow
 def test_a_streaming_actor_needs_its_state_its_gradients_and_a_few_units():
     scenario, job = build()
     streamed = select_streaming(scenario, job, 1)
@@ -120,6 +125,8 @@ def test_a_streaming_actor_needs_its_state_its_gradients_and_a_few_units():
     )
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -142,6 +149,7 @@ def test_the_estimate_matches_the_tensors_of_a_real_step(settings):
     assert estimate_tensor_bytes(scenario, job, 2) == pytest.approx(tracker.peak - corpus, rel=TOLERANCE - 1)
 
 
+@pytest.mark.slow
 def test_the_peak_includes_the_logits_of_validation():
     scenario, job = build(workload=SMALL | {"vocabulary": 4096, "context": 128}, mesh={"shards": 2})
     engine = LocalEngine.inline(build_program(scenario, job), scenario.mesh.shape, build_wiring(scenario), 0)
@@ -161,6 +169,7 @@ def test_malloc_keeps_memory_only_if_the_whole_model_is_allocated_on_its_heap():
     assert estimate_heap_slack(scenario, select_streaming(scenario, job, 1), 1) == 0
 
 
+@pytest.mark.slow
 def test_check_prints_the_path_and_the_memory_of_an_actor():
     scenario, job = build()
     size = 1.15 * estimate_tensor_bytes(scenario, select_streaming(scenario, job, 1), 1)
@@ -170,6 +179,7 @@ def test_check_prints_the_path_and_the_memory_of_an_actor():
     assert "# gathers: the whole model, because the mesh has one shard" in check_scenario(build(mesh={})[0])
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_fit_is_rejected_before_it_allocates(monkeypatch, tmp_path):
     scenario, job = build(engine={})
     least = estimate_least_memory(scenario, job, 4).host

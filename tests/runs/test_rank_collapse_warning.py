@@ -32,7 +32,8 @@ CASES = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("case", [pytest.param(key, marks=[pytest.mark.slow] * (key == "ray")) for key in CASES])
 def test_a_run_warns_once_and_records_nothing(case, tmp_path, capsys, request):
     changes, expected = CASES[case]

@@ -46,7 +46,7 @@ def train(settings, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["hsdp"])
+@pytest.mark.cover(ids=["hsdp"])
 @pytest.mark.parametrize("case", CASES)
 def test_resuming_stacking_and_retiming_agree_with_the_run(case, call, tmp_path):
     whole = train(CASES[case], tmp_path / "whole")
@@ -63,7 +63,7 @@ def test_resuming_stacking_and_retiming_agree_with_the_run(case, call, tmp_path)
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["ddp"])
+@pytest.mark.cover(ids=["ddp"])
 @pytest.mark.usefixtures("warm_actors")
 @pytest.mark.parametrize("case", ["ddp", "hsdp"])
 def test_ray_is_bitwise_inline(case, tmp_path):
@@ -82,6 +82,7 @@ def test_plan_has_the_ledger_of_the_run_which_resumes_on_another_mesh(call, tmp_
     assert summary(tmp_path / "cut")["final_val_loss"] == pytest.approx(run.summary["final_val_loss"], rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (3, 1), (2, 3), (4, 2)])
 def test_factor_bytes_follow_the_closed_form(replicas, shards):
     def count_sent(codec):
@@ -113,6 +114,7 @@ def test_tensor_parallel_plan_encodes_the_factors():
     assert plain == exact > half
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [None, SiteLayout(2, 4, "1Gbit/s,30ms")], ids=["own mesh", "sites"])
 def test_methods_move_to_another_model_unchanged(layout, capsys):
     base = make_scenario({**SPARSE, "dtype": "float32"})
@@ -137,6 +139,7 @@ def test_plan_on_another_model_equals_the_retyped_method(call, tmp_path):
     assert moved == retyped
 
 
+@pytest.mark.slow
 def test_unknown_model_is_named():
     with pytest.raises(InputError, match=r"'llama3-8'.*Did you mean 'llama3-8b'"):
         simdist.plan(make_scenario({}), {"workload": "llama3-8"})

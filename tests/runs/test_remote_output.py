@@ -89,6 +89,7 @@ def test_a_run_at_a_url_is_resumed_retimed_and_reported(call: Call, tmp_path: Pa
     assert "holds a run" in message
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_lands_with_its_checkpoints(call: Call, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/bucket"
     changes = ["--set=optimizer.lr=1e30", "--set=checkpoint.every=1", "--set=evaluation.every=0", "--out", url]

@@ -21,6 +21,7 @@ from tests.runs.test_resume_validation import contents
 __all__ = ["before_call", "call"]  # fixtures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_url", [False, True])
 def test_one_command_starts_resumes_and_finds_the_run_finished(call, before_call, tmp_path, is_url):
     Path("in.yaml").write_text(make_scenario().to_yaml())
@@ -103,7 +104,7 @@ def test_a_signal_to_all_processes_saves_the_run_and_leaves_none(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_signal_that_also_ends_the_cluster_keeps_the_results_so_far(tmp_path):
     from tests.engines.ray import shared
     from tests.engines.ray.several_nodes import cluster_of

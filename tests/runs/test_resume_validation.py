@@ -47,6 +47,7 @@ def contents(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "by_hand"),
@@ -89,7 +90,7 @@ def test_a_finished_run_goes_further(call: Call, whole: Path, tmp_path: Path) ->
     assert contents(whole) == before
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -181,6 +182,7 @@ def test_a_run_whose_folder_is_moved_writes_into_no_other(
     assert summary(tmp_path / "moved")["status"] == "done"
 
 
+@pytest.mark.slow
 def test_a_finished_run_that_goes_further_is_unfinished_until_it_ends(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

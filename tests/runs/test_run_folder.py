@@ -105,12 +105,14 @@ def summary_of(folder: Path) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_every_file_of_the_contract_is_there(folder: Path) -> None:
     names = {path.name for path in folder.iterdir()}
     expected = {"scenario.yaml", "environment.json", "steps.parquet", "ledger.parquet", "diagnostics.parquet"}
     assert names == expected | {"summary.json", "trace.json", "program.json"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "columns"), [("steps.parquet", COLUMNS), ("ledger.parquet", LEDGER)])
 def test_tables_have_the_columns_of_the_contract(folder: Path, name: str, columns: dict[str, Any]) -> None:
     schema = pq.read_schema(folder / name)
@@ -118,6 +120,7 @@ def test_tables_have_the_columns_of_the_contract(folder: Path, name: str, column
         assert has_type(schema.field(column).type), column
 
 
+@pytest.mark.slow
 def test_a_row_per_step(folder: Path) -> None:
     steps = table(folder, "steps.parquet")
     assert steps["step"] == list(range(1, STEPS + 1))
@@ -127,6 +130,7 @@ def test_a_row_per_step(folder: Path) -> None:
     assert steps["wall_seconds"] == sorted(steps["wall_seconds"])
 
 
+@pytest.mark.slow
 def test_bytes_add_up_to_the_ledger(folder: Path) -> None:
     steps, ledger, summary = table(folder, "steps.parquet"), table(folder, "ledger.parquet"), summary_of(folder)
     sent, total = dict.fromkeys(steps["step"], 0), 0
@@ -165,6 +169,7 @@ def test_computing_and_waiting_make_up_each_step(speeds: dict[int, float], tmp_p
         before = now
 
 
+@pytest.mark.slow
 def test_the_summary_has_the_mean_step(folder: Path) -> None:
     summary, steps = summary_of(folder), table(folder, "steps.parquet")
     for name in ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds"):
@@ -173,6 +178,7 @@ def test_the_summary_has_the_mean_step(folder: Path) -> None:
     assert parts * STEPS == pytest.approx(summary["simulated_seconds"], rel=1e-9)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "hides"), [("none", False), ("fsdp", True)])
 def test_hidden_traffic_is_part_of_the_computing(policy: str, hides: bool, tmp_path: Path) -> None:
@@ -182,6 +188,7 @@ def test_hidden_traffic_is_part_of_the_computing(policy: str, hides: bool, tmp_p
         assert (hidden > 0) == hides
 
 
+@pytest.mark.slow
 def test_transfers_happen_within_their_step(folder: Path) -> None:
     ends = table(folder, "steps.parquet")["simulated_seconds"]
     ledger = table(folder, "ledger.parquet")
@@ -195,6 +202,7 @@ def test_transfers_happen_within_their_step(folder: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_diagnostics_have_a_row_per_step_and_matrix(folder: Path) -> None:
     rows = table(folder, "diagnostics.parquet")
     assert rows["step"] == [step for step in (1, 2, 4, 6) for _ in range(3)]
@@ -203,6 +211,7 @@ def test_diagnostics_have_a_row_per_step_and_matrix(folder: Path) -> None:
         assert all(math.isfinite(value) for value in rows[name])
 
 
+@pytest.mark.slow
 def test_the_summary_repeats_the_last_row(folder: Path) -> None:
     summary, steps = summary_of(folder), table(folder, "steps.parquet")
     for key, kind in SUMMARY.items():
@@ -222,6 +231,7 @@ def test_the_summary_repeats_the_last_row(folder: Path) -> None:
     assert "peak_gpu_bytes" not in summary
 
 
+@pytest.mark.slow
 def test_the_environment_says_what_a_result_depends_on(folder: Path) -> None:
     found = json.loads((folder / "environment.json").read_text())
     assert found["seed"] == 3
@@ -230,6 +240,7 @@ def test_the_environment_says_what_a_result_depends_on(folder: Path) -> None:
     assert found["notes"] == []
 
 
+@pytest.mark.slow
 def test_the_summary_says_what_its_losses_are(folder: Path, tmp_path: Path) -> None:
     summary = summary_of(folder)
     assert "mean over all workers" in summary["final_train_loss_is"]
@@ -239,6 +250,7 @@ def test_the_summary_says_what_its_losses_are(folder: Path, tmp_path: Path) -> N
     assert "last update" in summary["final_train_loss_is"]
 
 
+@pytest.mark.slow
 def test_the_last_training_loss_does_not_know_of_the_last_update(tmp_path: Path) -> None:
     found = [
         summary_of(run(scenario(steps=1, optimizer={"name": "sgd", "lr": lr}), out=tmp_path / str(lr), progress=False))
@@ -272,7 +284,7 @@ def events_of(folder: Path, kind: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.limit(3)
+@pytest.mark.cover(1)
 def test_the_time_line_is_in_chromes_format(drawn: Path) -> None:
     """Google's Trace Event Format: complete events, counters and metadata with the fields that each must have."""
     text = json.loads((drawn / "trace.json").read_text())
@@ -287,7 +299,8 @@ def test_the_time_line_is_in_chromes_format(drawn: Path) -> None:
             assert all(isinstance(value, float) for value in event["args"].values())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 def test_every_worker_has_named_rows_with_computing_first(drawn: Path) -> None:
     names = {(e["pid"], e["tid"]): e["args"]["name"] for e in events_of(drawn, "M") if e["name"] == "thread_name"}
     rows = {(event["pid"], event["tid"]) for event in events_of(drawn, "X")}
@@ -297,7 +310,7 @@ def test_every_worker_has_named_rows_with_computing_first(drawn: Path) -> None:
     assert len(set(names.values())) == len({tid for _, tid in names})
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 def test_what_is_drawn_on_one_row_does_not_overlap(drawn: Path) -> None:
     rows: dict[tuple[int, int], list[tuple[float, float]]] = {}
     for event in events_of(drawn, "X"):
@@ -309,6 +322,7 @@ def test_what_is_drawn_on_one_row_does_not_overlap(drawn: Path) -> None:
             assert end <= start + 1e-9 * end  # both are rounded
 
 
+@pytest.mark.slow
 def test_links_carry_no_more_than_they_can(drawn: Path) -> None:
     counters: dict[str, list[tuple[float, float]]] = {}
     for event in events_of(drawn, "C"):
@@ -325,6 +339,7 @@ def test_links_carry_no_more_than_they_can(drawn: Path) -> None:
         assert max(value for samples in counters.values() for _, value in samples) == 100.0
 
 
+@pytest.mark.slow
 def test_counters_hold_the_bytes_of_the_ledger(folder: Path) -> None:
     """On a star every byte leaves over its sender's uplink: the area under the counters is what was sent."""
     sent = 0.0
@@ -337,6 +352,7 @@ def test_counters_hold_the_bytes_of_the_ledger(folder: Path) -> None:
     assert sent == pytest.approx(table(folder, "steps.parquet")["sent_bytes_total"][4], rel=1e-6)
 
 
+@pytest.mark.slow
 def test_the_time_line_shows_the_first_five_steps(folder: Path) -> None:
     last = max(event["ts"] + event["dur"] for event in events_of(folder, "X"))
     assert last / 1e6 == pytest.approx(table(folder, "steps.parquet")["simulated_seconds"][4], rel=1e-9)
@@ -351,6 +367,7 @@ def test_the_saved_scenario_repeats_the_run(folder: Path, tmp_path: Path) -> Non
         assert one[key] == other[key]
 
 
+@pytest.mark.slow
 def test_a_loss_that_is_no_number_ends_the_run_and_keeps_what_there_is(tmp_path: Path) -> None:
     diverging = scenario(optimizer={"name": "sgd", "lr": 1e30}, diagnostics={})
     with pytest.raises(RunError) as caught:
@@ -369,7 +386,8 @@ def test_a_loss_that_is_no_number_ends_the_run_and_keeps_what_there_is(tmp_path:
     assert max(table(tmp_path / "run", "ledger.parquet")["step"]) == step
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("optimizer", ["adamw", "muon", "dion", "orth_dion"])
 def test_other_optimizers_that_diverge_end_as_clearly(optimizer: str, tmp_path: Path) -> None:
     """Not in the middle of a factorisation, with a traceback."""
@@ -379,6 +397,7 @@ def test_other_optimizers_that_diverge_end_as_clearly(optimizer: str, tmp_path: 
         run(diverging, out=tmp_path / "run", progress=False)
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_keeps_what_there_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add_row = runner.Session.add_row
 
@@ -398,6 +417,7 @@ def test_an_interrupted_run_keeps_what_there_is(tmp_path: Path, monkeypatch: pyt
     assert "traceEvents" in json.loads((tmp_path / "run" / "trace.json").read_text())
 
 
+@pytest.mark.slow
 def test_folders_are_numbered_when_no_name_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     short = scenario(steps=1)

@@ -54,6 +54,7 @@ def remove_field(folder):
     (folder / "summary.json").write_text(json.dumps(summary))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_closed_form(call, train, case):
@@ -85,6 +86,7 @@ def test_asynchronous_run(train):
     assert read_run(folder).bottleneck_bytes_per_step is None
 
 
+@pytest.mark.slow
 def test_retiming_another_rate_reports_its_links(call, train):
     folder = train()
     assert "island-link bytes" in call("retime", "run", "--over", "network.island_bandwidth=1Mbit/s")[1]
@@ -94,6 +96,7 @@ def test_retiming_another_rate_reports_its_links(call, train):
     assert run["networks"][0]["link_bytes_per_step"] == {"network.island_bandwidth": summary["sent_bytes_total"] / 4}
 
 
+@pytest.mark.slow
 def test_recovery_imports_no_user_code(train, tmp_path):
     folder = train()
     remove_field(folder)

@@ -21,6 +21,7 @@ def unsharded(name, **wire):
     return configure(name, steps=3, mesh={"replicas": 4}, wire=wire)
 
 
+@pytest.mark.slow
 def test_note_reaches_run_report_check_and_plan(tmp_path, capsys):
     scenario = unsharded("gossip", grads="int8")
     (note,) = prepare_run(scenario)[0].notes
@@ -65,6 +66,7 @@ def test_shared_codec_is_reported_only_if_no_method_uses_it(trains, tmp_path, ca
     assert set(re.findall(rf"(wire\.\w+): int8 {UNUSED}", text)) == {"wire.factors"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["every_step", "diloco", "fedavg", "gossip", "sparta", "muloco", "async_local_sgd"])
 def test_error_feedback_advice_is_accepted(name):
     scenario = unsharded(name, grads="topk")
@@ -74,6 +76,7 @@ def test_error_feedback_advice_is_accepted(name):
         assert "# note" not in check_scenario(override(unsharded(name), {advice[1]: yaml.safe_load(advice[2])}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "gossip", "monna", "noloco", "async_local_sgd", "async_server"])
 def test_download_codec_keeps_the_compute_dtype(name):
     assert unsharded(name, params="bf16").computes_in == "float64"

@@ -105,6 +105,7 @@ def edit_environments(edit):
         file.write_text(json.dumps(environment))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [sweep, tune, study])
 def test_runs_are_reused_until_a_global_changes(command, cell):
@@ -121,7 +122,8 @@ def test_runs_are_reused_until_a_global_changes(command, cell):
     assert contents(Path("out")) == before
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -137,6 +139,7 @@ def test_error_names_the_definition_and_the_global(change, named, cell):
         sweep(cell(change))
 
 
+@pytest.mark.slow
 def test_schedule_counts_too(cell):
     main = cell(CODE)
     scenario = make_scenario(main, schedule=main.Rarely(), wire={})
@@ -146,12 +149,14 @@ def test_schedule_counts_too(cell):
         simdist.sweep(scenario, {"seed": [0]}, "out", progress=False)
 
 
+@pytest.mark.slow
 def test_change_to_what_runs_also_modify_is_a_warning(cell):
     sweep(cell(CODE))
     with pytest.warns(UserWarning, match=r"Rounded .*CALLS"):
         sweep(cell(f"{CODE}\nRounded().encode(torch.ones(1, 77), None)", new=True))
 
 
+@pytest.mark.slow
 def test_resume_warns_about_a_changed_global_and_records_it(cell, capsys):
     run = simdist.run(make_scenario(cell(CODE), steps=4), "run", on_step=lambda row: True, progress=False)
     cell(CODE, new=True)
@@ -176,6 +181,7 @@ def test_run_that_restarts_from_step_one_belongs_to_the_new_values(cell):
         sweep(cell("LEVELS = 100"))
 
 
+@pytest.mark.slow
 def test_runs_of_earlier_releases_are_compared_by_their_cells(cell):
     sweep(cell(CODE))
     edit_environments(lambda environment: environment.pop("dependencies"))
@@ -185,6 +191,7 @@ def test_runs_of_earlier_releases_are_compared_by_their_cells(cell):
         sweep(cell(CODE.replace(".round()", ".floor()")))
 
 
+@pytest.mark.slow
 def test_other_versions_make_only_plain_values_and_cells_certain(cell, monkeypatch):
     sweep(cell(CODE))
     monkeypatch.setattr(user_code, "__version__", "99")
@@ -218,6 +225,7 @@ def test_file_that_computes_another_value_on_import_is_rejected_unless_it_may_be
         sweep(module)
 
 
+@pytest.mark.slow
 def test_edit_of_a_module_that_is_imported_by_name_is_rejected(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
 

@@ -53,7 +53,7 @@ def loss(output, target): return (output - target).square().mean()
 """
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["model", "dataset", "loss", "collate"])
 def test_so_is_a_part_of_a_model_that_does(call: Call, scenario: str, tmp_path: Path, part: str, end: str) -> None:
     file = tmp_path / "parts.py"
@@ -75,7 +75,7 @@ class Ends(SGD):
 """
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_an_optimizer_that_does_has_failed_and_its_record_is_kept(
     call: Call, scenario: str, tmp_path: Path, engine: str, end: str
@@ -98,6 +98,7 @@ class Ends(Stragglers):
 """
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 def test_so_has_a_model_of_times_that_does(call: Call, scenario: str, tmp_path: Path, end: str) -> None:
     """It is asked in the command's own process, between the steps."""
@@ -108,6 +109,7 @@ def test_so_has_a_model_of_times_that_does(call: Call, scenario: str, tmp_path: 
     assert (summary["status"], summary["steps"]) == ("failed", 1)
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 def test_one_such_point_does_not_end_a_sweep(call: Call, scenario: str, tmp_path: Path, end: str) -> None:
     (tmp_path / "rule.py").write_text(RULE.format(end=end))

@@ -57,7 +57,7 @@ def edit_idea(old, new):
     file.write_text(file.read_text().replace(old, new))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("idea", "command"),
     [
@@ -83,7 +83,7 @@ def test_exception_names_its_line_and_class_once(call, idea, command):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["every_step"])
+@pytest.mark.cover(ids=["every_step"])
 @pytest.mark.parametrize("schedule", ["every_step", "gossip"])
 def test_exception_on_ray_names_its_line(call, cluster, schedule):
     location = write_idea(*OPTIMIZER)
@@ -91,13 +91,15 @@ def test_exception_on_ray_names_its_line(call, cluster, schedule):
     assert (status, message.count(location)) == (3, 1)
 
 
+@pytest.mark.slow
 def test_wrong_result_names_the_class(call):
     write_idea("aggregation.ErrorFeedback", "async def mean", COMPRESSOR[2])
     edit_idea("torch.zeros(2) + torch.zeros(7)", "return None")
     assert "idea.py:Broken" in call("run", "idea.py")[2]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("command", ["run", "sweep --over seed=0,1", "tune --over dtype=float32,float64"])
 def test_run_without_steps_is_retried_after_a_fix(call, command):
     write_idea(*OPTIMIZER)
@@ -115,6 +117,7 @@ def test_run_without_steps_is_retried_after_a_fix(call, command):
         assert call(*words)[0] == 0
 
 
+@pytest.mark.slow
 def test_failed_run_with_other_files_is_kept(call):
     write_idea(*OPTIMIZER)
     assert call("run", "idea.py", "--out=r")[0] == 3
@@ -123,6 +126,7 @@ def test_failed_run_with_other_files_is_kept(call):
     assert Path("r/notes.txt").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_undeclared_class_runs_per_worker_but_a_stacked_checkpoint_stays_stacked(tmp_path, monkeypatch):
     scenario = simdist.Scenario(**SMALL, compression={"replicas": faulty.Normalized()}, checkpoint={"every": 1})
 
@@ -139,6 +143,7 @@ def test_undeclared_class_runs_per_worker_but_a_stacked_checkpoint_stays_stacked
     torch.testing.assert_close(dict(simdist.load(whole.folder).parameters), dict(whole.parameters))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "names"),
     [
@@ -167,6 +172,7 @@ class Validated(AdamW):
         return ranks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "fields", "location"),
     [
@@ -211,6 +217,7 @@ def test_torch_object_is_rejected_with_what_to_write(changes, advice):
         override(simdist.Scenario(**SMALL), changes)
 
 
+@pytest.mark.slow
 def test_entry_point_is_imported_only_when_it_is_asked_for(call, tmp_path, monkeypatch):
     metadata = tmp_path / "site-packages" / "lab_methods-1.dist-info"
     metadata.mkdir(parents=True)

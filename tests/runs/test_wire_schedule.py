@@ -58,7 +58,8 @@ def train(folder, replicas=2, shards=1, **changes):
     return simdist.run(make_scenario(replicas, shards, **changes), folder, progress=False)
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (4, 1), (5, 1), (2, 2), (2, 3), (3, 5), (2, 8)])
 @pytest.mark.parametrize("codec", [None, "fp32"])
 def test_factors_cost_their_closed_form_for_any_number_of_shards(replicas, shards, codec):
@@ -70,6 +71,7 @@ def test_factors_cost_their_closed_form_for_any_number_of_shards(replicas, shard
     assert expected <= sent + 1e-6 <= expected + 2 * 4 * (len(MATRICES) + replicas)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"mesh.send_padding": True}, {"mesh.matrix_batches": "owners"}])
 def test_the_padded_form_remains_available(setting):
     padded = {(WIDTH, WIDTH): 16, (HIDDEN, WIDTH): 8, (WIDTH, HIDDEN): 8}
@@ -77,7 +79,8 @@ def test_the_padded_form_remains_available(setting):
     assert count_crossing_bytes(plan_cycle(2, 8, optimizer=ORTH_DION, **setting)) == 4 * numbers / 8
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(("replicas", "shards"), [(4, 1), (2, 4)])
 @pytest.mark.parametrize("optimizer", [ORTH_DION, {**ORTH_DION, "factor_codec": "bf16"}, {"name": "muon", "lr": 0.02}])
 def test_leaving_out_the_padding_changes_no_update(tmp_path, replicas, shards, optimizer):
@@ -102,6 +105,7 @@ class ShapeRecorder(OrthDion):
 SEEN_SHAPES = set()
 
 
+@pytest.mark.slow
 def test_an_override_gets_whole_rows_of_the_real_matrices(tmp_path):
     own = train(tmp_path / "own", 2, 4, optimizer=ShapeRecorder(lr=0.02, rank=RANK))
     down = {(part, shape) for matrix, part, shape in SEEN_SHAPES if matrix == (WIDTH, HIDDEN)}
@@ -133,7 +137,8 @@ DEPENDENCIES = [
 ]
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(("changes", "dependencies"), DEPENDENCIES, ids=str)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_method_waits_for_the_latency_once_for_each_dependent_message(changes, dependencies, shards):
@@ -145,6 +150,7 @@ def test_a_method_waits_for_the_latency_once_for_each_dependent_message(changes,
     assert count_crossing_bytes(estimate) <= 1.01 * count_crossing_bytes(plan_cycle(2, shards, **changes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 4), (4, 1)])
 def test_leaving_out_the_padding_adds_no_wait(replicas, shards):
     def count_latencies(pads):
@@ -155,7 +161,8 @@ def test_leaving_out_the_padding_adds_no_wait(replicas, shards):
     assert count_latencies(False) == pytest.approx(count_latencies(True), abs=0.01)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -173,6 +180,7 @@ def test_one_hop_changes_no_update_if_nothing_is_quantized_twice(tmp_path, chang
     assert set(runs[1].ledger.op) == {"all_gather"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"wire.grads": "sign"}, {"compression.replicas": {"name": "error_feedback", "codec": "sign"}}]
 )
@@ -203,7 +211,8 @@ LOW_RANK = {"optimizer": {**ORTH_DION, "rank": 32}}
 POWERSGD = {"compression.replicas": {"name": "powersgd", "rank": 16, "matrices": "whole"}}
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(
     "changes", [{}, LOW_RANK, {"optimizer": {"name": "dion", "lr": 0.02, "rank": 32}}, POWERSGD], ids=str
 )
@@ -228,7 +237,8 @@ def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
     assert len([note for note in notes if note.startswith("overlap")]) == 1
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine(tmp_path, shards):
     changes = {**RECIPE, "mesh.one_hop": True, "diagnostics.every": 1, "accumulate": 2}
@@ -242,6 +252,7 @@ def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine
     assert overlapped.summary["simulated_seconds"] < plain.summary["simulated_seconds"]
 
 
+@pytest.mark.slow
 def test_workers_on_their_own_clocks_take_as_long_as_in_lockstep(tmp_path):
     changes = {"optimizer": ORTH_DION, "diagnostics.every": 1, **BETTER}
     runs = [train(tmp_path / str(kind), 2, 2, **changes, **{"engine.lockstep": kind}) for kind in (True, False)]
@@ -254,6 +265,7 @@ def test_one_hop_says_that_more_replicas_ignore_it():
     assert [note.partition(":")[0] for note in set(estimates[1].notes) - set(estimates[0].notes)] == ["mesh.one_hop"]
 
 
+@pytest.mark.slow
 def test_an_outer_matrix_optimizer_decays_while_the_tables_keep_nesterov(tmp_path):
     def train_round(name, **schedule):
         rates = {"lr_schedule": {"warmup": 4}, "optimizer": {"name": "muon", "lr": 0.02}, "dtype": "float64"}

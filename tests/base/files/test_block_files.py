@@ -23,6 +23,7 @@ def small_parts(monkeypatch):
     monkeypatch.setattr(block_files, "MAX_PART_BYTES", 3000)
 
 
+@pytest.mark.slow
 def test_equal_tensors_are_stored_once_and_archives_come_back_whole(tmp_path):
     shared = torch.arange(1000.0)
     archives = [save(torch.randn(999), shared, torch.randn(1600), shared.clone()) for _ in range(3)]

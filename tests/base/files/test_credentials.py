@@ -69,6 +69,7 @@ def test_credentials_are_masked(url, expected):
     assert shlex.split(format_command("resume", url))[-1] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "url",
     [
@@ -131,6 +132,7 @@ def invoke(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 def test_run_resumes_and_repeats_with_a_renewed_secret(invoke, make_url, monkeypatch):
     out, corpus = make_url("run"), make_url("a.txt")

@@ -33,6 +33,7 @@ ROWS = [{"step": "1", "worker": "0", "slowness": "0.5"}, {"step": "2", "worker":
 GERMAN = PLAIN.replace(",", ";").replace(".", ",")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [
@@ -92,6 +93,7 @@ def test_what_stands_before_decimals_is_told_by_the_files_other_numbers(data: st
     assert [row["b"] for row in cells(data)] == numbers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("separator", "cell"), [(";", "20.000"), (";", "20,000"), ("\t", "20.000"), (",", "20,000"), (" ", "20,000")]
 )
@@ -122,6 +124,7 @@ def test_stragglers_are_read_as_pandas_and_spreadsheets_write_them(tmp_path: Pat
         StragglerTrace(path=str(tmp_path / "slow.csv")).slowness(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["#N/A", "#DIV/0!", "#WERT!", "#NV", "#REF!"])
 def test_a_row_that_a_spreadsheet_could_not_compute_is_no_comment(error: str) -> None:
     for separator in ",;\t":

@@ -70,6 +70,7 @@ WRITTEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WRITTEN)
 def test_files_are_known_by_what_their_programs_write(kind: str) -> None:
     found = detect_binary_format(WRITTEN[kind][:SIGNATURE_BYTES])
@@ -77,6 +78,7 @@ def test_files_are_known_by_what_their_programs_write(kind: str) -> None:
     assert kind in found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", range(2, pickle.HIGHEST_PROTOCOL + 1))
 @pytest.mark.parametrize("value", [{"stoi": {"a": 1}}, [1, 2], (1,), Path("x"), "text", np.arange(3)])
 def test_pickles_are_known_whatever_they_hold(value: object, protocol: int) -> None:
@@ -103,6 +105,7 @@ def test_texts_are_none_of_these(text: str) -> None:
         assert detect_binary_format(text.encode()[:SIGNATURE_BYTES]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["latin-1", "cp1252", "koi8-r", "shift_jis", "big5", "gb18030", "euc_kr"])
 def test_texts_in_old_encodings_are_none_of_these(encoding: str) -> None:
     lines = {"latin-1": "L'été où le café", "cp1252": "“naïve” – 5 €", "koi8-r": "Бородино", "euc_kr": "한국어"}

@@ -62,6 +62,7 @@ WAYS: dict[str, list[dict[str, Any]]] = {
 CASES = [pytest.param(way, id=" ".join(way)) for ways in WAYS.values() for way in ways]
 
 
+@pytest.mark.slow
 def test_every_registry_has_a_case_here() -> None:
     ours = [module for name, module in sys.modules.items() if name.startswith("simdist.")]
     kinds = {thing.kind for module in ours for thing in vars(module).values() if type(thing) is Registry}
@@ -109,6 +110,7 @@ def gift(finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gif
     return packed
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", CASES)
 def test_reading_imports_nothing_that_a_folder_names(
@@ -127,6 +129,7 @@ def test_reading_imports_nothing_that_a_folder_names(
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.cover(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", CASES)
 def test_running_waits_for_trust(call: Call, gift: Gift, tmp_path: Path, way: dict[str, Any]) -> None:
@@ -148,12 +151,14 @@ def test_running_waits_for_trust(call: Call, gift: Gift, tmp_path: Path, way: di
         assert not (tmp_path / "ran").exists(), command
 
 
+@pytest.mark.slow
 def test_trusted_code_is_run(call: Call, gift: Gift, tmp_path: Path) -> None:
     status, message = call("run", str(gift({"optimizer.name": "CODE"})), "--trust", "--out", str(tmp_path / "out"))
     assert (status, (tmp_path / "ran").exists()) == (2, True)
     assert "has no 'Evil'" in message
 
 
+@pytest.mark.slow
 def test_installed_modules_are_not_imported_by_reading_either(call: Call, gift: Gift) -> None:
     folder = gift({"optimizer.name": "CODE"}, "antigravity:Evil")
     for command in (["report"], ["check"], ["retime", "--set=network.bandwidth=1Gbit/s"]):
@@ -161,6 +166,7 @@ def test_installed_modules_are_not_imported_by_reading_either(call: Call, gift: 
     assert "antigravity" not in sys.modules
 
 
+@pytest.mark.slow
 def test_check_says_what_was_not_loaded(gift: Gift, capsys: pytest.CaptureFixture[str]) -> None:
     folder = gift({"optimizer.name": "CODE", "wire.grads": "CODE(levels=3)"})
     printed = check_command(str(folder), [])
@@ -168,6 +174,7 @@ def test_check_says_what_was_not_loaded(gift: Gift, capsys: pytest.CaptureFixtur
     assert f"#   {folder / 'plots.py'}:Evil" in printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way", ["by a link", "from a package", "through dots", "in the sweep around it", "in the study around it"]
 )
@@ -194,6 +201,7 @@ def test_code_in_the_folder_is_found_however_it_is_named(
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.slow
 def test_code_of_ones_own_is_run_without_a_question(gift: Gift, tmp_path: Path) -> None:
     """What lies outside of the folder, what is installed, and what the user names himself on the command line."""
     folder = gift({})
@@ -229,6 +237,7 @@ def test_retiming_takes_a_topology_of_ones_own_when_it_is_named(
     assert call("report", str(folder), "--set=network.topology=star")[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["report.html", "figures", "figures/loss_vs_steps.svg"])
 def test_a_report_is_not_written_through_a_strangers_links(call: Call, gift: Gift, tmp_path: Path, link: str) -> None:
     folder = gift({})
@@ -240,6 +249,7 @@ def test_a_report_is_not_written_through_a_strangers_links(call: Call, gift: Gif
     assert not (tmp_path / "mine").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["subprocess:getoutput", "os:listdir", "pytest:main", f"{shutil.__file__}:rmtree"])
 def test_installed_functions_that_only_the_folder_names_wait_for_trust(
     call: Call, gift: Gift, tmp_path: Path, code: str

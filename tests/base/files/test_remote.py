@@ -94,6 +94,7 @@ def contents(folder: Path) -> dict[str, str]:
     return {name: (folder / name).read_text() for name in list_local_files(folder)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["memory://somewhere/run", "file://{}/there/run"])
 def test_what_is_pulled_is_what_was_pushed(run: Path, tmp_path: Path, how: str) -> None:
     url = how.format(tmp_path)
@@ -154,6 +155,7 @@ def test_what_is_missing_or_torn_there_travels_again(run: Path) -> None:
     assert push(run, URL) == ["scenario.yaml", "trace.json"]
 
 
+@pytest.mark.slow
 def test_files_of_others_stay_and_a_partial_copy_removes_nothing(run: Path, tmp_path: Path) -> None:
     push(run, URL)
     there = fsspec.filesystem("journal")
@@ -169,6 +171,7 @@ def test_files_of_others_stay_and_a_partial_copy_removes_nothing(run: Path, tmp_
     )
 
 
+@pytest.mark.slow
 def test_a_push_that_broke_off_goes_on(run: Path, tmp_path: Path) -> None:
     Journal.refused.add("trace.json")
     with pytest.raises(RunError, match=r"written.*no permission.*Access Denied: trace\.json"):
@@ -232,6 +235,7 @@ def test_what_is_a_url() -> None:
 # -- a local folder in front of a URL --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_lands_at_its_end_and_after_each_checkpoint(run: Path, tmp_path: Path) -> None:
     with open_output(URL, "run") as place:
         assert place.folder is not None
@@ -337,6 +341,7 @@ def test_folder_markers_are_not_files(run: Path, tmp_path: Path) -> None:
     assert sorted(pull(URL, tmp_path / "copy")) == sorted(contents(run))
 
 
+@pytest.mark.slow
 def test_a_reader_uploads_only_what_it_has_changed(run: Path) -> None:
     push(run, URL)
     with open_results(URL) as place:
@@ -362,6 +367,7 @@ def test_a_push_that_is_killed_leaves_a_checkpoint(run: Path) -> None:
     assert fsspec.filesystem("journal").exists(f"{URL}/checkpoints/step-2/manifest.json")
 
 
+@pytest.mark.slow
 def test_what_is_added_to_fetched_results_is_brought_back(run: Path) -> None:
     push(run, URL)
     there = fsspec.filesystem("journal")

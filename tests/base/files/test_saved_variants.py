@@ -43,6 +43,7 @@ def read_trace(path):
 TRACE = "seconds,bandwidth (Mbit/s)\n0,20.5\n5,1250\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "note"),
     [
@@ -92,6 +93,7 @@ def test_trace_errors_name_the_cause(save, text, cause):
         read_trace(save("t.csv", text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("heading", "suffix"),
     [("s", ""), ("ms", ""), ("min", ""), ("Mbps", "e-2"), ("MiB/s", ""), ("bw", " Mbps"), ("s", "ms")],
@@ -115,6 +117,7 @@ def test_straggler_spellings(save):
     assert "'Host'" in trace.input_notes()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "text", "value"),
     [
@@ -262,6 +265,7 @@ def test_row_limit_exempts_mahimahi(save):
     assert read_trace(save("packets", "1\n" * count)).series[0].values == [count * 12e6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "output"),
     [("scenario.yaml", "environment.json"), ("sweep.yaml", "seed=0/scenario.yaml"), ("study.yaml", "runs/sweep.yaml")],

@@ -23,6 +23,7 @@ def written(folder: Path, **files: str) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "files"),
     [
@@ -87,6 +88,7 @@ def test_a_missing_or_failing_neighbour_is_told_with_the_line(tmp_path: Path) ->
         load_scenario(f"{tmp_path}/parts/main.py")
 
 
+@pytest.mark.slow
 def test_import_hook_is_installed_once_on_first_load(tmp_path: Path) -> None:
     """Runs in a fresh interpreter, because other tests have already loaded user files in this one."""
     written(tmp_path / "first", main="from model import size", model="from other import size", other="size = 5")

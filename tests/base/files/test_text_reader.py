@@ -39,6 +39,7 @@ def test_a_text_is_the_same_whatever_its_mark_and_its_line_ends(text: str, end: 
                 assert read(path) == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "reason"),
     [

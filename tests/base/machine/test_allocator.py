@@ -23,6 +23,7 @@ print(inside, count_faults())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
 def test_a_large_buffer_is_reused_only_inside_the_block():
     output = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True).stdout
@@ -47,6 +48,7 @@ print(count_faults(), default)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
 def test_many_small_buffers_are_reused_with_higher_thresholds():
     output = subprocess.run([sys.executable, "-c", MANY_SMALL_BUFFERS], capture_output=True, text=True, check=True)

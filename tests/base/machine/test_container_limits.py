@@ -22,6 +22,7 @@ def write_files(tmp_path, monkeypatch):
     return write
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "cores"),
     [

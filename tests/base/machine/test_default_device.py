@@ -43,6 +43,7 @@ def set_default(device):
         torch.set_default_device(None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("select", [set_default, torch.device])
 def test_a_run_ignores_the_default_with_a_warning(select, tmp_path):
     def train(name):
@@ -87,6 +88,7 @@ def test_a_torch_optimizer_is_probed_on_the_cpu():
     assert scenario.optimizer.torch_class is torch.optim.NAdam
 
 
+@pytest.mark.slow
 def test_the_optimizer_of_a_real_job_makes_the_same_update():
     def update(device):
         torch.manual_seed(0)

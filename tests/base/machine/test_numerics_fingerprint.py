@@ -202,6 +202,7 @@ def test_actors_of_several_kinds_are_told(call: Call, tmp_path: Path, monkeypatc
     assert [node["name"] for node in environment(tmp_path / "mixed")["nodes"]] == ["node-0", "node-1"]
 
 
+@pytest.mark.slow
 def test_other_arithmetic_is_refused_where_the_scenario_says_so(
     call: Call, whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

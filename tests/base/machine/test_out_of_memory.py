@@ -33,7 +33,7 @@ class GreedyTask(TeacherTask):
 """
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "helps"),
     [

@@ -23,6 +23,7 @@ with open(sys.argv[1], "w") as file:
 """
 
 
+@pytest.mark.cover(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "redirected",
@@ -46,11 +47,13 @@ def test_json_that_a_full_disk_cuts_off_is_no_success(redirected: str, status: i
     assert (ended.returncode, "truncated" in ended.stderr) == (status, status == 3), ended.stderr
 
 
+@pytest.mark.slow
 def test_whatever_can_be_written_is_written() -> None:
     ended = subprocess.run([sys.executable, "-c", PROGRAM, "/dev/null"], capture_output=True, encoding="utf-8")
     assert [len(text.splitlines()) for text in (ended.stdout, ended.stderr)] == [20_000, 20_000]
 
 
+@pytest.mark.slow
 def test_characters_that_the_encoding_lacks_are_written_as_codes() -> None:
     environment = {"PYTHONIOENCODING": "ascii", "PYTHONPATH": str(Path(__file__).parents[3])}
     ended = subprocess.run([sys.executable, "-c", PROGRAM, "/dev/null"], capture_output=True, env=environment)
@@ -58,7 +61,7 @@ def test_characters_that_the_encoding_lacks_are_written_as_codes() -> None:
     assert ended.stdout.startswith(b"0 \\u2500")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 def test_a_sweep_whose_reader_has_gone_runs_all_its_points(tmp_path: Path) -> None:
     scenario = Path(__file__).parents[3] / "scenarios" / "quickstart.py"

@@ -44,7 +44,7 @@ def interrupted(folder: Path, name: str, again: bool = False, before: str = "") 
 
 # the others come early in the tests below, too
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["SIGINT"])
+@pytest.mark.cover(ids=["SIGINT"])
 @pytest.mark.parametrize(
     "name", ["SIGINT", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGTERM", "SIGHUP"))]
 )
@@ -91,7 +91,7 @@ class EndlessTask(TeacherTask):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_second_ctrl_c_ends_a_parallel_sweep_that_waits_for_its_points(tmp_path: Path) -> None:
     (tmp_path / "endless.py").write_text(ENDLESS.replace("{marks}", str(tmp_path)))
     file = tmp_path / "scenario.yaml"

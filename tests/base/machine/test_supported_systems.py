@@ -16,6 +16,7 @@ sys.modules.update(fcntl=None, resource=None)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "is_command"),
     [

@@ -105,6 +105,7 @@ def test_a_shared_folder_that_others_control_is_refused(fault, tmp_path, monkeyp
         pass
 
 
+@pytest.mark.slow
 def test_every_command_removes_what_killed_ones_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / f"{PREFIX}abandoned").mkdir()
     (tmp_path / f"{PREFIX}abandoned" / MARKER_FILE).touch()

@@ -44,6 +44,7 @@ def test_a_row_per_collective_with_the_columns_of_the_contract() -> None:
     assert list(zip(table["start_seconds"], table["end_seconds"], strict=True)) == TIMINGS
 
 
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("plan", [Ring(), Direct()], ids=lambda plan: plan.name)
 @pytest.mark.parametrize("axis", ["replicas", "shards", "workers"])
 @pytest.mark.parametrize("op", OPS)

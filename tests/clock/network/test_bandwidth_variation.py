@@ -173,6 +173,7 @@ def draws(jitter: Jitter, links: int, count: int) -> Any:
     return np.array([variation.factors((k + 0.5) * jitter.every) for k in range(count)])
 
 
+@pytest.mark.slow
 def test_jitter_is_log_normal_with_mean_one() -> None:
     factors = draws(Jitter(sigma=0.5, every=1), 50, 400)
     assert factors.mean() == pytest.approx(1, abs=0.02)
@@ -197,6 +198,7 @@ def test_jitter_follows_its_seed_and_the_time_not_the_order_of_questions() -> No
     assert (first[0] != other.factors(0.05)).any()
 
 
+@pytest.mark.slow
 @given(st.floats(0, 1e6), st.floats(1e-6, 1e3))
 def test_intervals_hold_their_times_to_the_bit(now: float, length: float) -> None:
     number = find_interval_index(now, length)
@@ -207,6 +209,7 @@ def test_intervals_hold_their_times_to_the_bit(now: float, length: float) -> Non
 # -- outages ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start", "expected"), [(0, 3.5), (0.5, 3.5), (1.75, 3.5), (2.0, 2.0), (5, 2.0)])
 def test_an_outage_of_a_second_and_a_half_by_hand(start: float, expected: float) -> None:
     """2000 bits over 1000 bit/s take 2 s, and 1.5 s more if the link fails on the way."""

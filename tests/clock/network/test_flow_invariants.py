@@ -231,7 +231,7 @@ def flows_on(network: Network, data: st.DataObject) -> Case:
     return Case(network.capacities, routes, tuple(size for *_, size in messages))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @few
 @each_sample
 @given(data=st.data())
@@ -244,7 +244,7 @@ def test_links_of_every_topology_are_shared_by_the_laws(sample: Sample, data: st
     np.testing.assert_allclose(simulate(network.sharing, case.routes, case.sizes), at_once, rtol=1e-11)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @few
 @each_sample
 @given(data=st.data())
@@ -264,7 +264,8 @@ def test_times_on_every_topology_lie_between_latency_and_one_at_a_time(sample: S
     assert (times <= (latency + alone.sum()) * (1 + 1e-12)).all()
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(20)
 @few
 @each_sample
 @given(data=st.data(), factor=st.floats(1, 100))

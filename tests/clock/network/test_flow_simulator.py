@@ -107,6 +107,7 @@ def ring(network: Network, hop: int = 1) -> list[Route]:
     return [network.route(worker, (worker + hop) % workers) for worker in range(workers)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [[1000] * 256, [1000] * 100 + [1001] * 156], ids=["equal", "unequal"])
 @pytest.mark.parametrize("crowded", [False, True], ids=["disjoint", "crowded"])
 def test_symmetric_rounds_are_timed_as_the_full_simulator_does(sizes: list[int], crowded: bool) -> None:
@@ -118,6 +119,7 @@ def test_symmetric_rounds_are_timed_as_the_full_simulator_does(sizes: list[int],
     np.testing.assert_allclose(drain(network.sharing, routes, sizes), full, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_thousand_workers_end_their_round_in_one_event(monkeypatch: pytest.MonkeyPatch) -> None:
     """Alike flows are priced without events, however many they are."""
     network = Star(bandwidth=1e9, latency=0).network(1024)

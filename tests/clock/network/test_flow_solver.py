@@ -62,7 +62,8 @@ def set_budget(monkeypatch):
     return lambda work: monkeypatch.setattr(flow_solver, "interpreter_budget", work)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(13)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("name", [*TOPOLOGIES, "random"])
 def test_times_equal_the_plain_simulator(name, seed):
@@ -89,6 +90,7 @@ def test_results_do_not_depend_on_when_the_kernel_is_compiled(name, seed, set_bu
     assert results[0] == results[1] == results[2]
 
 
+@pytest.mark.slow
 def test_work_per_flow_does_not_grow_with_the_network(set_budget):
     """Neighbors on a ring exchange messages of random sizes, so all links are connected through flows."""
     work = {}

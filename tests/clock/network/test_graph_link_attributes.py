@@ -35,6 +35,7 @@ def written(path: Path, edges: list[dict[str, Any]], **more: Any) -> str:
 # -- parallel links ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["json", "yaml"])
 def test_parallel_links_are_one_with_the_sum_of_their_bandwidths(tmp_path: Path, suffix: str) -> None:
     """As by link aggregation: twice 1 and once 10 Gbit/s carry 12 Gbit/s, each way."""
@@ -71,6 +72,7 @@ GRAPHML = """<graphml xmlns="http://graphml.graphdrawing.org/xmlns">
 <graph edgedefault="{directed}"><node id="host0"/><node id="host1"/>{edges}</graph></graphml>"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "own", ['{}><data key="key">0</data', '{} id="e0">', '{} id="0"><data key="key">1</data', "{}>"]
 )
@@ -217,6 +219,7 @@ def test_a_file_of_the_zoo_is_a_network() -> None:
     assert topology.graph(3).edges["0", "3"]["latency"] == 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -234,6 +237,7 @@ def test_what_a_file_does_not_say_has_to_be_said(settings: dict[str, Any], messa
         FromFile(path=ZOO, host_nodes=("0", "1"), **settings).network(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "bandwidth"),
     [
@@ -275,6 +279,7 @@ def test_speeds_that_cannot_be_are_refused(link: dict[str, Any], message: str) -
 PLACES = st.builds(Coordinates, st.floats(-90, 90), st.floats(-180, 180))
 
 
+@pytest.mark.slow
 @given(PLACES, PLACES)
 def test_distances_are_those_of_the_haversine_formula(one: Coordinates, other: Coordinates) -> None:
     """Held against the C library's sines, within a millimetre."""
@@ -355,6 +360,7 @@ def test_a_file_without_hosts_says_how_to_name_them() -> None:
 # -- files as programs write them -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["json", "yaml", "YAML"])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_byte_order_marks_and_line_ends_are_no_trouble(tmp_path: Path, suffix: str, encoding: str) -> None:

@@ -27,6 +27,7 @@ def build_random_graph(seed: int) -> nx.DiGraph[str]:
 GRAPHS = [RailOptimised(server_size=4, cards=cards).graph(30) for cards in (1, 2, 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [*GRAPHS, *map(build_random_graph, range(20))])
 def test_paths_equal_those_of_the_plain_search(graph: nx.DiGraph[str], monkeypatch: pytest.MonkeyPatch) -> None:
     pairs = [(source, target) for source in graph for target in sorted(nx.descendants(graph, source))]
@@ -37,6 +38,7 @@ def test_paths_equal_those_of_the_plain_search(graph: nx.DiGraph[str], monkeypat
     assert paths[0] == paths[1]
 
 
+@pytest.mark.slow
 def test_routes_between_servers_need_one_search_per_rail() -> None:
     topology = RailOptimised()
     finder, hosts = RouteFinder(topology.graph(256), {}), topology.hosts(256)

@@ -42,6 +42,7 @@ def test_full_packets_of_tcp_over_ethernet_leave_94_percent_for_payload() -> Non
     assert LinkSettings().efficiency == 1.0
 
 
+@pytest.mark.slow
 @given(st.integers(53, 10**5), st.integers(0, 52), st.integers(0, 100))
 def test_efficiency_is_a_share_that_grows_with_the_packet(mtu: int, header: int, frame: int) -> None:
     small, large = (

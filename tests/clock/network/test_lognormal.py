@@ -51,12 +51,14 @@ def test_draws_are_the_same_bits_on_another_processor() -> None:
         assert library != elsewhere, "the switches change what the C library rounds, so that there is something to see"
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @given(st.floats(-700, 700))
 def test_exp_is_within_two_units_of_the_c_library(x: float) -> None:
     assert units(float(exp(np.array([x]))[0]), math.exp(x)) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @given(st.floats(min_value=sys.float_info.min))
 def test_log_is_within_four_units_of_the_c_library(x: float) -> None:
@@ -75,6 +77,7 @@ def test_exp_ends_at_zero_and_infinity_without_a_warning() -> None:
     assert exp(np.array([-1e300, -800.0, 0.0, 800.0, 1e300])).tolist() == [0, 0, 1, math.inf, math.inf]
 
 
+@pytest.mark.slow
 def test_draws_are_log_normal_with_mean_one() -> None:
     draws = lognormal(np.random.default_rng(3), 0.5, 200_000)
     logs = np.log(draws)

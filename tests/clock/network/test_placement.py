@@ -30,7 +30,7 @@ def placed(placement: str, case: tuple[list[int], int, int]) -> tuple[int, ...]:
     return PlacementSettings.model_validate(keys).place(workers, clusters)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("placement", ["packed", "spread"])
 @given(cases())
 def test_every_worker_has_a_place_and_no_host_more_than_it_holds(
@@ -43,6 +43,7 @@ def test_every_worker_has_a_place_and_no_host_more_than_it_holds(
     assert max(Counter(hosts).values()) <= room
 
 
+@pytest.mark.slow
 @given(cases())
 def test_packed_fills_one_host_after_the_other(case: tuple[list[int], int, int]) -> None:
     hosts = placed("packed", case)
@@ -51,6 +52,7 @@ def test_packed_fills_one_host_after_the_other(case: tuple[list[int], int, int])
     assert set(hosts) == set(range(max(hosts) + 1))
 
 
+@pytest.mark.slow
 @given(cases())
 def test_spread_uses_every_cluster_before_one_twice_and_every_host_of_it_too(case: tuple[list[int], int, int]) -> None:
     clusters, room, _ = case
@@ -64,6 +66,7 @@ def test_spread_uses_every_cluster_before_one_twice_and_every_host_of_it_too(cas
         assert max(own) - min(own) <= 1
 
 
+@pytest.mark.slow
 @each_sample
 def test_given_hosts_permute_the_workers_and_nothing_else(sample: Sample) -> None:
     topology, count = sample.topology, sample.topology.hosts_needed(sample.workers)

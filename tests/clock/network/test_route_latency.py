@@ -9,6 +9,7 @@ from simdist._src.runs.storage.stored_latency import describe_stored_latency
 from tests.reports.page.planned_runs import plan_run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("network", "expected"),
     [
@@ -26,6 +27,7 @@ def test_a_report_counts_the_links_of_the_longest_route(network, expected):
     assert describe_stored_latency({**network, "latency": "20ms"}, 8) == expected
 
 
+@pytest.mark.slow
 def test_plans_and_retimings_count_them_too(tmp_path):
     run = plan_run(tmp_path, "AdamW", network={"topology": "two-level", "island_size": 2, "latency": "20ms"})
     assert find_one_way_latency(run.scenario) == 0.04

@@ -49,6 +49,7 @@ def graphs(draw: st.DrawFn) -> nx.DiGraph[str]:
 # -- laws of all topologies -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @each_sample
 def test_routes_are_simple_paths_of_least_latency(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
@@ -66,6 +67,7 @@ def test_routes_are_simple_paths_of_least_latency(sample: Sample) -> None:
         assert latency == pytest.approx(least[source][target], rel=1e-12, abs=1e-18)
 
 
+@pytest.mark.slow
 @each_sample
 def test_routes_of_workers_are_those_of_their_hosts(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
@@ -79,6 +81,7 @@ def test_routes_of_workers_are_those_of_their_hosts(sample: Sample) -> None:
         assert network.capacities[list(route.links)].tolist() == [rates[link] for link in links]
 
 
+@pytest.mark.slow
 @each_sample
 def test_there_and_back_take_equally_long_where_links_are_alike(sample: Sample) -> None:
     if sample.symmetric:
@@ -118,6 +121,7 @@ def test_ecmp_takes_one_of_the_shortest_paths_and_stays_with_it(graph: nx.DiGrap
     assert {pair: again.path(*pair) for pair in reversed(pairs)} == chosen
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(graphs())
 def test_ecmp_finds_every_shortest_path_by_some_seed(graph: nx.DiGraph[str]) -> None:
@@ -199,7 +203,7 @@ def test_the_hash_is_the_same_on_every_machine() -> None:
     assert cores == [f"core{index}" for index in (0, 3, 1, 3, 1, 3, 0, 3, 2, 1, 1, 2)]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [

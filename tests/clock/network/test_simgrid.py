@@ -34,6 +34,7 @@ def test_the_golden_case_takes_latency_and_size_over_bandwidth() -> None:
     assert drain(network.sharing, [network.route(0, 1)], [100_000]).tolist() == [0.81]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @needs_simgrid
 def test_the_golden_case_in_simgrid() -> None:
@@ -47,6 +48,7 @@ def test_the_golden_case_in_simgrid() -> None:
     assert play_there(network, GOLDEN, LV08).arrivals[0] == pytest.approx(13.01 * 0.01 + 0.8 * 1.05 / 0.97, rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @needs_simgrid
 @pytest.mark.parametrize("topology", ["star", "two-level", "fat-tree"])
@@ -59,6 +61,7 @@ def test_random_flows_take_the_times_that_simgrid_gives_them(topology: str, spre
     assert np.abs(apart).max() < 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @needs_simgrid
 def test_equal_latencies_shift_all_times_alike() -> None:

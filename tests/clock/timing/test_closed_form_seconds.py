@@ -43,6 +43,7 @@ def test_every_plan_has_a_form() -> None:
     assert {name.partition("(")[0] for name in FORMS} == plans
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True], ids=["closed", "replayed"])
 @pytest.mark.parametrize(
     ("name", "members"),

@@ -69,7 +69,7 @@ def draw_case(seed):
     return tuple(step), build_simulator
 
 
-@pytest.mark.sample(40)
+@pytest.mark.slow(quick=40)
 @pytest.mark.parametrize("seed", range(300))
 def test_shortcuts_and_results_of_other_bandwidths_change_no_time(seed):
     step, build_simulator = draw_case(seed)
@@ -79,7 +79,7 @@ def test_shortcuts_and_results_of_other_bandwidths_change_no_time(seed):
         assert_same_times(found, build_simulator(bandwidth, exact=True).simulate(step), 0.0)
 
 
-@pytest.mark.sample(20)
+@pytest.mark.slow(quick=20)
 @pytest.mark.parametrize("seed", range(300))
 def test_results_of_other_latencies_change_no_time(seed):
     step, build_simulator = draw_case(seed)

@@ -81,12 +81,14 @@ def test_file_topology_counts_capped_links(tmp_path, cap, crossing_hops):
     assert found == (crossing_hops and crossing_hops * 400)
 
 
+@pytest.mark.slow
 def test_large_all_to_all_closed_form():
     topology = build("two-level", island_size=8)
     assert count(topology, (1, 2048), op="all_to_all", algorithm="direct") == (2048 - 8) * S
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(41)
 @pytest.mark.parametrize("algorithm", [*collectives.names(), "double_binary_tree(chunk=16KiB)"])
 @pytest.mark.parametrize(
     "topology",

@@ -83,7 +83,7 @@ def scaled_payloads(step: StepOps, share: float) -> StepOps:
 # -- more bandwidth, fewer bytes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow(quick=8)
 @in_turn
 def test_more_bandwidth_is_never_slower(setup: str, policy: str, name: str) -> None:
     topology = NETWORKS[name]
@@ -93,7 +93,7 @@ def test_more_bandwidth_is_never_slower(setup: str, policy: str, name: str) -> N
     assert times[-1] < times[0]
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow(quick=10)
 @in_turn
 def test_fewer_bytes_are_never_slower(setup: str, policy: str, name: str) -> None:
     step = recorded(setup)
@@ -162,7 +162,7 @@ def gathered(name: str, size: int) -> CollectiveOp:
 # -- who sits where ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow(quick=13)
 @in_turn
 def test_permuting_workers_on_a_symmetric_topology_changes_nothing(setup: str, policy: str, name: str) -> None:
     """A star and a full mesh are the same from every host, a ring when it is turned, islands when they are swapped.
@@ -196,7 +196,7 @@ def test_permuting_slow_workers_along_with_everything_changes_nothing() -> None:
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow(quick=11)
 @each_case
 def test_time_has_no_unit(setup: str, policy: str) -> None:
     """All rates divided and all latencies multiplied by a factor: everything takes that many times as long."""
@@ -244,7 +244,7 @@ def carried(price: StepSimulator, network: Network, timing: StepTiming) -> Float
     return bits
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow(quick=12)
 @in_turn
 def test_links_carry_every_byte_once_and_never_more_than_they_can(setup: str, policy: str, name: str) -> None:
     mesh, step = SETUPS[setup].mesh, recorded(setup)
@@ -269,7 +269,7 @@ def test_links_carry_every_byte_once_and_never_more_than_they_can(setup: str, po
 # -- superposition ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
 @pytest.mark.parametrize("setup", [name for name, setup in SETUPS.items() if setup.mesh == (1, 4)])
 @pytest.mark.parametrize("topology", ["star", "star, half duplex", "islands"])
 def test_a_replica_that_shares_no_link_changes_nothing(setup: str, topology: str) -> None:
@@ -295,7 +295,8 @@ def test_replicas_that_share_an_uplink_do_slow_each_other() -> None:
 # -- plans ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
+@pytest.mark.cover(18)
 @pytest.mark.parametrize("setup", [name for name, setup in SETUPS.items() if 1 in setup.mesh])
 @each_network
 def test_auto_is_never_slower_than_a_plan_it_chooses_from(setup: str, topology: Topology) -> None:

@@ -67,6 +67,7 @@ def run(folder, schedule, **changes):
     return simdist.run(Scenario.from_dict({**settings, **changes}), folder, progress=False)
 
 
+@pytest.mark.slow
 def test_streaming_diloco_hides_its_transfers_under_compute(tmp_path):
     hidden = run(tmp_path / "hidden", {"name": "streaming_diloco", "every": 16, "fragments": 2, "delay": 2})
     transfers = hidden.ledger[hidden.ledger.purpose == "outer_sync"]

@@ -82,6 +82,7 @@ def record_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> lis
     return calls
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 20), st.sampled_from([0.0, 1e-20, 0.1, 0.3, 1.0, 2.5])), max_size=10))
 def test_the_scalar_scheduler_equals_the_vectorized_one(tasks: list[tuple[int, float]]) -> None:
     scalar, vectorized = ScalarScheduler(), VectorizedScheduler(1)
@@ -210,6 +211,7 @@ def test_another_latency_between_sites_keeps_symmetries(monkeypatch):
 TREE = [("h0", "a"), ("h1", "a"), ("h2", "b"), ("h3", "b"), ("a", "b")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("detour", "duplex", "edges", "changes"),
     [
@@ -239,6 +241,7 @@ def test_a_network_with_one_changed_link_gets_its_own_times(detour, duplex, edge
     assert before != after == simulate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collectives", ["nccl", "auto"])
 def test_earlier_networks_change_neither_algorithms_nor_times(collectives):
     def simulate(changes, forgets):

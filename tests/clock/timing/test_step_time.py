@@ -205,6 +205,7 @@ def test_more_bandwidth_is_never_slower(
     assert fast <= slow * (1 + 1e-12)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(step=SINGLE_STEPS, mesh=st.sampled_from(MESHES))
 def test_halving_the_bytes_is_never_slower(step: StepOps, mesh: tuple[int, int]) -> None:

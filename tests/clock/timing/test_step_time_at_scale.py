@@ -65,6 +65,7 @@ def test_a_step_of_4096_workers_is_its_closed_form(mesh: tuple[int, int]) -> Non
     assert timing.begin.shape == (len(ops), 4096)
 
 
+@pytest.mark.slow
 def test_equal_work_is_done_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers share hosts, so messages share links: a few rows of sizes on a host stand for 8190 rounds on 512."""
     drained: list[int] = []

@@ -106,7 +106,8 @@ def summed(values: list[Tensor], mesh: MeshShape, axis: str) -> Tensor:
     return total
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("chunk", [1, 2, None])
 @pytest.mark.parametrize("held", ["alike", "per replica", "own"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
@@ -129,7 +130,7 @@ def test_sums_are_those_of_the_workers_own_gradients(mesh: MeshShape, held: str,
             torch.testing.assert_close(total, summed(losses, mesh, "workers"), rtol=0, atol=TOLERANCE)
 
 
-@pytest.mark.sample(24)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("chunk", [1, 3, None])
 @pytest.mark.parametrize("held", ["alike", "per replica", "own"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
@@ -187,6 +188,7 @@ def test_joined_passes_hold_one_gradient_and_at_most_a_chunk_of_batches(chunk: i
 LOSSY = ["bf16", "bf16(accumulate=wire)", "int8(bucket=5)", "qsdp(bucket=5)", "sign", "topk(fraction=0.3)", "natural"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", LOSSY)
 @pytest.mark.parametrize("chunk", [1, 2, 3, 8])
 def test_lossy_sums_hold_at_most_a_chunk_of_gradients(chunk: int, codec: str) -> None:
@@ -203,7 +205,8 @@ def test_lossy_sums_hold_at_most_a_chunk_of_gradients(chunk: int, codec: str) ->
     assert live == [min(chunk, 8 - first) for first in range(0, 8, chunk)]
 
 
-@pytest.mark.sample(18)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("codec", LOSSY)
 @pytest.mark.parametrize("kind", ["all-reduce", "reduce-scatter"])
 @pytest.mark.parametrize("chunk", [1, 5, None])

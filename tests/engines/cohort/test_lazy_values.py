@@ -26,8 +26,8 @@ def two_groups_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lazy, "PIECE_BYTES", 2 * 24 * 24 * 8)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(16)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("codec", [*CASTS, *CODERS])
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_lazy_equals_eager_bitwise(name: str, codec: str) -> None:

@@ -20,6 +20,7 @@ MESH = MeshShape(5, 2)
 BLOCKS = [range(2), range(2, 8), range(8, 10)]
 
 
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("stored", [(5, 2), (1, 2), (5, 1)])
 @pytest.mark.parametrize("codec", ["bf16", "bf16(accumulate=wire)", "int8(bucket=7)"])
 @pytest.mark.parametrize("sliced", [False, True])

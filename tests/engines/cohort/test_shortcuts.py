@@ -57,7 +57,7 @@ def draw_settings(seed):
     return settings | {"optimizer": choose([ADAMW, ORTH_DION])} | choose([{}, {}, local]) | choose(accumulation)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow(quick=6)
 @pytest.mark.parametrize("seed", range(30))
 def test_drawn_runs_equal_the_inline_engine(seed):
     settings = draw_settings(seed)

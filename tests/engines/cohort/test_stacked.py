@@ -72,7 +72,8 @@ def per_worker(x: Tensor, mesh: MeshShape) -> list[Tensor]:
     return list(x.expand(mesh.replicas, mesh.shards, *x.shape[2:]).flatten(0, 1))
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("held", HELD)
 @pytest.mark.parametrize("axis", AXES)
 @pytest.mark.parametrize("name", OPS)
@@ -112,8 +113,8 @@ CODERS = [
 ]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(12)
+@pytest.mark.slow(quick=12)
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("codec", CODERS)
 @pytest.mark.parametrize("name", OPS)
 def test_collectives_with_message_codecs_match_inline(name: str, codec: str) -> None:

@@ -73,8 +73,8 @@ CASES = [
 ]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(("optimizer", "mesh", "blocks", "grads"), CASES)
 def test_stacked_blocks_agree_with_inline(
     optimizer: str, mesh: tuple[int, int], blocks: list[range], grads: str

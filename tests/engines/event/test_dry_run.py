@@ -102,7 +102,8 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(9)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_sharing_does_not_change_the_estimate(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = plan(SCENARIOS[name])

@@ -66,6 +66,7 @@ def cut_after(whole: Path, folder: Path, step: int) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_ready_workers_are_batched_despite_a_slow_hub(tmp_path: Path, batches: list[list[int]]) -> None:
     inline = train(tmp_path / "inline", {"name": "inline"})
     assert batches == []
@@ -73,7 +74,7 @@ def test_ready_workers_are_batched_despite_a_slow_hub(tmp_path: Path, batches: l
     assert batches == 3 * [[0, 1, 2], [3, 4, 5], [6, 7]]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("changes", [{}, {"accumulate": 2, "accumulate_sync": "every", "mesh": {"replicas": 5}}])
 def test_resume_is_exact(tmp_path: Path, batches: list[list[int]], changes: dict[str, Any]) -> None:
     whole = train(tmp_path / "whole", STACKED, checkpoint={"every": 1, "keep": 9}, **changes)
@@ -81,7 +82,7 @@ def test_resume_is_exact(tmp_path: Path, batches: list[list[int]], changes: dict
     assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("stacked", "inline"), ("inline", "stacked")])
 def test_resume_on_the_other_engine(tmp_path: Path, first: str, second: str) -> None:
     whole = train(tmp_path / "whole", {"name": first, "threads": 1}, checkpoint={"every": 1, "keep": 9})
@@ -89,7 +90,7 @@ def test_resume_on_the_other_engine(tmp_path: Path, first: str, second: str) -> 
     assert_close(cut, whole)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 def test_stacked_actors_agree_with_inline_and_resume_exactly(tmp_path: Path) -> None:
@@ -100,6 +101,7 @@ def test_stacked_actors_agree_with_inline_and_resume_exactly(tmp_path: Path) -> 
     assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["gossip", "every_step"])
 def test_workers_of_a_process_draw_the_initial_parameters_once(tmp_path, monkeypatch, schedule):
     draws, initial = [], TeacherTask.initial
@@ -116,7 +118,7 @@ FEDERATED = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     "changes", [{}, {"optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}, "accumulate": 2, "clip_grad_norm": 0.1}]
 )

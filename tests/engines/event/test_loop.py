@@ -296,7 +296,7 @@ def test_rows_go_into_the_run_folder(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-@pytest.mark.parametrize("actors", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
+@pytest.mark.parametrize("actors", [pytest.param(1, marks=pytest.mark.cover(0)), 2])
 def test_actors_change_nothing(actors: int) -> None:
     for program, workers in (("Chatting", 5), ("changed_after_sending", 2)):
         here = play(scenario(program, workers))

@@ -59,7 +59,7 @@ def exchanges(count: int) -> Iterator[list[SocketExchange]]:
 # -- what travels ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("count", [2, 4])
 def test_everybody_gets_what_the_others_send(count: int) -> None:
     """All kinds of tensors; more at once than the system's buffers hold, which would stop those who only send."""

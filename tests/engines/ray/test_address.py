@@ -17,6 +17,7 @@ from simdist._src.runs.scenario import Scenario
 from simdist.errors import InputError
 
 
+@pytest.mark.slow
 def test_an_address_where_nothing_answers_is_refused_at_once() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # taken, but not listening: connections are refused
@@ -26,6 +27,7 @@ def test_an_address_where_nothing_answers_is_refused_at_once() -> None:
     assert not ray.is_initialized()
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.0 400 Bad Request\r\n\r\n", b"-ERR unknown command\r\n"])
 def test_what_is_no_ray_head_is_refused_instead_of_waited_for(answer: bytes, monkeypatch: pytest.MonkeyPatch) -> None:

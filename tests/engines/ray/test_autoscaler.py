@@ -118,7 +118,7 @@ def run(head: Host, folder: Path, actors: int, before: str = "") -> tuple[int, s
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @needs_root
 def test_run_waits_for_autoscaled_nodes(head: Host, tmp_path: Path) -> None:
     """The head has no place itself. Where they come within seconds, nothing is said of waiting."""
@@ -127,7 +127,7 @@ def test_run_waits_for_autoscaled_nodes(head: Host, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @needs_root
 def test_run_fails_if_it_needs_more_nodes_than_the_autoscaler_limit(head: Host, tmp_path: Path) -> None:
     status, news = run(

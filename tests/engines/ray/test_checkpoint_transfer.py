@@ -152,6 +152,7 @@ def test_tensors_pass_through_the_driver_only_if_actors_cannot_reach_the_url(tmp
     assert all(path.exists() for path in files)
 
 
+@pytest.mark.slow
 def test_an_actor_downloads_each_of_its_tensors_once(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_transfer, "is_shared", lambda marker: False)
     save_to_url(tmp_path.as_uri(), LocalGroup(range(2), range(2, 4)), [1])
@@ -173,6 +174,7 @@ def test_a_checkpoint_whose_manifest_cannot_be_uploaded_is_made_whole_locally(tm
     assert [path.parent.name for path in tmp_path.rglob("manifest.json")] == ["step-00000002"]
 
 
+@pytest.mark.slow
 def test_only_whole_checkpoints_count_toward_keep(tmp_path):
     group = LocalGroup(range(1))
     with open_output(str(tmp_path / "run"), "run") as place:
@@ -196,6 +198,7 @@ def test_a_damaged_part_at_the_url_is_never_restored(tmp_path, monkeypatch):
     assert restore_from_url(tmp_path.as_uri(), LocalGroup(range(1))) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "downloaded"), [([], 2), (["--ray-address=10.0.0.1:6379"], 0)])
 def test_resuming_on_a_cluster_leaves_the_tensors_at_the_url(tmp_path, monkeypatch, options, downloaded):
     save_to_url(tmp_path.as_uri(), LocalGroup(range(1)), [1])

@@ -102,7 +102,7 @@ def scenario(project: Path, engine: dict[str, Any], **changes: Any) -> Scenario:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_actors_spread_over_nodes_and_run_the_uploaded_project(
     project: Path, away: Callable[[], None], address: str
 ) -> None:
@@ -174,7 +174,7 @@ def test_closing_an_actor_group_releases_its_cpus(project: Path, address: str) -
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_insufficient_resources_error_reports_cluster_capacity(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -245,7 +245,7 @@ def test_squeezed_placement_gives_actors_fractional_cpus(project: Path, address:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["lock-step"])
+@pytest.mark.cover(ids=["lock-step"])
 @pytest.mark.parametrize(
     ("engine", "changes"),
     [
@@ -276,6 +276,7 @@ def test_cluster_run_equals_inline(
 # -- without a cluster -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cpus", [[2.0], [2.0, 1.0, 0.0], [8.0, 3.0], [0.5]])
 @pytest.mark.parametrize("actors", [1, 2, 3, 7])
 def test_largest_cpu_share_fits_and_is_maximal(cpus: list[float], actors: int) -> None:
@@ -296,7 +297,7 @@ def test_cpu_oversubscription_warning_suggests_settings(capsys: pytest.CaptureFi
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_partially_uploaded_corpus_is_rejected(project: Path, address: str) -> None:
     for name in "ab":
         (project / f"{name}.md").write_text(f"{name} line of text\n" * 300)
@@ -312,7 +313,7 @@ def test_partially_uploaded_corpus_is_rejected(project: Path, address: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["deep"])
+@pytest.mark.cover(ids=["deep"])
 @pytest.mark.parametrize(("file", "named"), [("model.py", "model.py:Reading"), ("lib/deep.py", "lib/deep.py")])
 def test_actor_restart_rejects_edited_code(project: Path, address: str, file: str, named: str) -> None:
     (project / "lib").mkdir()
@@ -327,7 +328,7 @@ def test_actor_restart_rejects_edited_code(project: Path, address: str, file: st
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_unresponsive_actor_is_logged_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -33,7 +33,7 @@ def describe_session(cpus: int = 1) -> tuple[str, int, bool, str | None]:
 
 @pytest.mark.slow
 @linux_only
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ray_is_reused_with_new_workers_until_it_no_longer_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     node, worker, preloaded, _ = describe_session()
     assert preloaded

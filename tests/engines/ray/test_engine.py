@@ -183,7 +183,7 @@ def inline_summary(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     "engine",
     [
         {"actors": 1},
-        pytest.param({"actors": 3}, marks=pytest.mark.exhaustive),
+        pytest.param({"actors": 3}, marks=pytest.mark.cover(0)),
         pytest.param({"workers_per_actor": 1}, marks=pytest.mark.slow),
     ],
     ids=str,
@@ -229,7 +229,7 @@ class Several(Program):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^3-2"])
+@pytest.mark.cover(ids=["^3-2"])
 @pytest.mark.parametrize(
     ("replicas", "shards", "blocks"),
     [

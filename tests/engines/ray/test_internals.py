@@ -35,6 +35,7 @@ def test_tested_ray_has_every_private_name():
     assert find_private("ray._private.ray_constants:ENABLE_RAY_CLUSTERS_ENV_VAR") == embedded._CLUSTER_VARIABLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PATCHES)
 def test_patch_is_undone(name):
     before = (find_private(name), dict(os.environ), signal.getsignal(signal.SIGTERM))

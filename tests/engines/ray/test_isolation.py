@@ -55,6 +55,7 @@ with contextlib.ExitStack() as stack:
 """
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["embedded", "cluster"])
 def test_local_ray_contacts_no_host_and_leaves_home_empty(kind, tmp_path):

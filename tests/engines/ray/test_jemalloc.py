@@ -29,7 +29,7 @@ def test_the_users_preloaded_library_stays(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not jemalloc.locate_library().is_file(), reason="this build of Ray has no jemalloc")
-@pytest.mark.exhaustive(keep=["embedded"])
+@pytest.mark.cover(ids=["embedded"])
 @pytest.mark.parametrize("where", ["embedded", "cluster"])
 def test_streaming_actors_use_jemalloc_and_give_the_same_bits(where, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
@@ -55,6 +55,7 @@ print(open("/proc/self/statm").read().split()[1])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not jemalloc.locate_library().is_file(), reason="this build of Ray has no jemalloc")
 def test_freed_pages_stay_until_they_are_released():
     environment = os.environ | jemalloc.find_preload_variables()

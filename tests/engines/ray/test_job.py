@@ -117,7 +117,7 @@ def inside(tmp_path: Path) -> Path:
     return tmp_path / "work"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_submitted_run_writes_to_a_url_and_equals_a_local_run(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "mine"
     engine = ["--engine", "ray", "--ray-address", "auto", "--set", "engine.actors=2"]
@@ -128,7 +128,7 @@ def test_submitted_run_writes_to_a_url_and_equals_a_local_run(submit: Submit, in
     assert hashes(out) == hashes(tmp_path / "local")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "sweep"
     command = [*SIMDIST, "sweep", "scenario.yaml", "--over", "seed=0,1,2", "--ray-address", "auto"]
@@ -140,7 +140,7 @@ def test_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside: 
         assert hashes(out / f"seed={seed}") == hashes(tmp_path / str(seed))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_invalid_setting_fails_the_job_without_a_traceback(submit: Submit, inside: Path) -> None:
     done = submit(inside, *SIMDIST, "run", "scenario.yaml", "--set", "optimizer.lr=fast")
     assert done.returncode != 0

@@ -99,7 +99,7 @@ def test_results_equal_those_of_the_local_host(tmp_path: Path, capfd: pytest.Cap
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="finds processes through /proc")
 @pytest.mark.usefixtures("cluster")
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_killed_actor_is_reported_and_leaves_no_process(tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"actor 1\b.* 3 to 3"):
         launch(tmp_path, "run", "kill-actor", changes={"engine.name": "ray", "engine.workers_per_actor": 3})
@@ -128,6 +128,7 @@ def test_unusable_settings_leave_no_folder(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_links_carry_large_tensors_both_ways_at_once() -> None:
     large = torch.arange(2**20, dtype=torch.float64)
     payloads = [large, None, large, torch.empty(0), torch.ones(6).bfloat16()[::2], torch.tensor([True])]

@@ -92,7 +92,7 @@ def begin(head: Host, folder: Path, before: str = "") -> subprocess.Popen[str]:
     return head.simdist("run", "scenario.yaml", "--quiet", "--ray-address", address, cwd=folder, before=before)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_numerics_warning_names_the_node_with_an_older_cpu(cluster: list[Host], tmp_path: Path) -> None:
     head, near, old = cluster
@@ -105,7 +105,7 @@ def test_numerics_warning_names_the_node_with_an_older_cpu(cluster: list[Host], 
     assert {node["name"].split()[0] for node in nodes} == {near.address, old.address}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_sweep_warns_about_a_node_with_an_older_cpu(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
@@ -115,7 +115,7 @@ def test_sweep_warns_about_a_node_with_an_older_cpu(cluster: list[Host], tmp_pat
     assert re.search(f"warning: nodes .*different .*DEFAULT on {old.address}", news), news
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_lost_connection_is_reported_and_the_run_recovers(cluster: list[Host], tmp_path: Path) -> None:
     """Both nodes reach the head, so Ray sees nothing; both have sent, so the system's keep-alive asks nothing."""
     head, near, old = cluster
@@ -133,7 +133,7 @@ def test_lost_connection_is_reported_and_the_run_recovers(cluster: list[Host], t
     assert running.returncode == 0, news
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_replacement_node_is_checked_for_different_numerics(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
@@ -151,7 +151,7 @@ def test_replacement_node_is_checked_for_different_numerics(cluster: list[Host],
     assert [*tmp_path.glob("runs/apart/checkpoints/step-*")]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_blocked_ports_are_reported_and_the_wait_is_interruptible(cluster: list[Host], tmp_path: Path) -> None:
     """A firewall that opens Ray's ports only."""
     head, near, old = cluster
@@ -176,7 +176,7 @@ def test_blocked_ports_are_reported_and_the_wait_is_interruptible(cluster: list[
     assert [line for line in news.strip().splitlines() if "waiting for Ray" not in line] == ["Interrupted"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_sweep_reports_a_lost_node_and_retries_its_point(cluster: list[Host], tmp_path: Path) -> None:
     head, near, _ = cluster
     inline = SCENARIO.replace("{name: ray, actors: 2, ports: 20000-20009}", "{name: inline}")
@@ -194,7 +194,7 @@ def test_sweep_reports_a_lost_node_and_retries_its_point(cluster: list[Host], tm
     assert re.search(f"died .*node on {near.address}.*retry 1 of 3", news), news
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.timeout(900)
 def test_head_loss_prints_a_command_that_resumes_exactly(cluster: list[Host], tmp_path: Path) -> None:
     """The driver is on a node, and the head's whole machine goes. Last here: it needs the cluster anew."""

@@ -65,7 +65,7 @@ def address() -> Iterator[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_node_with_an_older_cpu_warns_or_is_rejected_on_request(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -97,7 +97,7 @@ def test_node_with_an_older_cpu_warns_or_is_rejected_on_request(
 
 @pytest.mark.slow
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_numerics_check_covers_sweep_nodes_and_the_driver(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -132,7 +132,7 @@ def list_whole_steps(store, url):
     ]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_actors_store_parts_beside_folder_markers_and_a_refused_command_writes_nothing(
     server, scenario, expected_hash, call
 ):
@@ -150,7 +150,7 @@ def test_actors_store_parts_beside_folder_markers_and_a_refused_command_writes_n
     assert server.writes == []
 
 
-@pytest.mark.exhaustive(keep=["^driver-1$", "^actors-0$"])
+@pytest.mark.cover(1, ids=["^driver-1$", "^actors-0$"])
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("keys", ["driver", "actors", "driver+actors"])
 def test_a_run_ends_with_its_hash_wherever_the_store_fails(server, scenario, expected_hash, call, keys, seed):

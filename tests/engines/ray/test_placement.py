@@ -23,7 +23,7 @@ def address() -> Iterator[str]:
         yield cluster.address
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(("replicas", "shards", "on_nodes"), [(2, 2, [2, 2]), (1, 2, [1, 1])])
 def test_shards_share_a_node_unless_there_is_only_one_replica(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replicas: int, shards: int, on_nodes: list[int]
@@ -43,7 +43,7 @@ def test_shards_share_a_node_unless_there_is_only_one_replica(
 
 
 @pytest.mark.parametrize(("taken", "actors", "together"), [(0, 6, 3), (2, 4, 2)], ids=["small nodes", "another job"])
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_group_that_fits_on_no_node_is_split_across_nodes(address: str, taken: int, actors: int, together: int) -> None:
     with ray.init(address):
         if taken:

@@ -83,7 +83,7 @@ CASES = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(("kind", "settings", "stop"), CASES.values(), ids=CASES)
 def test_the_driver_builds_nothing_and_gets_the_results_of_one_process(kind, settings, stop, monkeypatch):
     scenario = describe(kind, **settings)
@@ -95,7 +95,7 @@ def test_the_driver_builds_nothing_and_gets_the_results_of_one_process(kind, set
     assert_same_results(simdist.load("there"), expected)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("changes", [{"mesh.shards": 4, "workload.batch": 2}, {}], ids=str)
 def test_a_node_converts_the_states_of_a_resumed_run(changes, monkeypatch):
     for folder in ("here", "there"):
@@ -156,7 +156,7 @@ def test_a_lost_host_is_replaced(has_the_final_model, monkeypatch):
     assert_same_results(found, expected)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("kind", "setting", "driver", "builds", "printed"),
     [

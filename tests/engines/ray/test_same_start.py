@@ -120,7 +120,7 @@ def test_nodes_and_a_resumed_run_take_the_drivers_commit(address, tmp_path):
     assert resumed.record.environment["notes"] == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(("model", "named"), [("behind", f"lab/behind.*{NEW}.*Ray node"), ("module", "Ray node.*bias")])
 def test_a_stale_node_is_refused(address, model, named):
     with pytest.raises(InputError, match=named):
@@ -139,7 +139,7 @@ def test_a_head_without_transformers_runs_on_nodes_that_have_it(address, monkeyp
     assert files[0] == files[1] != {}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_model_in_the_working_directory_is_recorded_with_the_drivers_path(address, caches):
     shutil.copytree(caches / "driver/models--lab--both/snapshots" / NEW, "base")
     scenario = override(describe("both"), {"workload.model": str(Path("base").absolute())})
@@ -148,7 +148,7 @@ def test_a_model_in_the_working_directory_is_recorded_with_the_drivers_path(addr
     assert found.record.environment["model"] == expected.record.environment["model"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("is_sweep", [False, True])
 def test_a_driver_that_builds_refuses_nodes_that_are_all_stale(address, monkeypatch, is_sweep):
     monkeypatch.setenv("STORED_BIAS", "3")
@@ -171,7 +171,7 @@ def test_a_sweep_does_not_mix_the_nodes_weights_across_seeds(address, tmp_path):
     assert len({start["weights"]["bias"] for start in finished}) == 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_the_drivers_library_versions_bind_a_sweep(address, monkeypatch):
     monkeypatch.setattr(input_consistency, "find_versions", lambda names: dict.fromkeys(names, "5.3.0"))
     with pytest.raises(RunError, match=r"transformers 5\.3\.0 on the driver; transformers .* on the Ray node"):
@@ -199,7 +199,7 @@ def test_a_study_on_the_cluster_builds_and_retimes_nothing_on_the_driver(address
         assert found[key] == expected[key]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_head_without_transformers_tunes_on_nodes_that_have_it(address, monkeypatch):
     for name in ("transformers", "huggingface_hub"):
         monkeypatch.setitem(sys.modules, name, None)
@@ -210,7 +210,7 @@ def test_a_head_without_transformers_tunes_on_nodes_that_have_it(address, monkey
     assert commits == [{"lab/both": NEW}] * 2
 
 
-@pytest.mark.exhaustive(keep=["module"])
+@pytest.mark.cover(ids=["module"])
 @pytest.mark.parametrize(("model", "named"), [("module", "bias"), ("behind", NEW), ("both", None)])
 def test_the_ranks_of_a_measurement_compare_their_starts(caches, model, named):
     Path("scenario.yaml").write_text(describe(model).to_yaml())

@@ -81,7 +81,7 @@ def test_a_run_on_two_hosts_equals_inline(tmp_path):
     assert summary["ledger_sha256"] == inline["ledger_sha256"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     with pause_run(tmp_path, SCENARIO) as ((head, *nodes), running, before):
         nodes[-1].end()
@@ -100,7 +100,7 @@ def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     assert [summary[key] == inline[key] for key in ("params_sha256", "ledger_sha256")] == [True, True]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_actors_store_their_tensors_at_the_url(tmp_path):
     (tmp_path / "work").mkdir()
     (tmp_path / "work" / "scenario.yaml").write_text(SCENARIO + "schedule: {name: diloco, every: 4}")
@@ -124,7 +124,7 @@ def test_actors_store_their_tensors_at_the_url(tmp_path):
     assert {path.parent.name for path in store.rglob("part-*")} == {"step-00000006", "step-00000008"}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_gloo_reports_a_firewall_that_closes_during_a_run(tmp_path):
     scenario = SCENARIO + "engine: {name: ray, retries: 0, transport: gloo}"
     with pause_run(tmp_path, scenario) as ((_, *nodes), running, before):

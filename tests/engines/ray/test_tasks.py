@@ -65,11 +65,12 @@ def add(files: dict[str, bytes], problem: str, folder: Path) -> str:
     return fill({**files, "found": found.encode()}, problem, folder)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_tasks_inherit_the_drivers_niceness() -> None:
     assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("here", [True, False, None], ids=["here", "there", "checked"])
 def test_folders_arrive_whole_and_earlier_attempts_resume(here: bool | None, tmp_path: Path) -> None:
     big = os.urandom(2 * ray_travel.CHUNK_BYTES + 5)
@@ -187,6 +188,7 @@ def spans(marks: Path) -> list[tuple[float, float]]:
     return sorted((float(began), float(ended)) for began, ended in found)
 
 
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("at_once", "actors", "most"),
     [(1, 0, 1), (2, 0, 2), (None, 3, 1), (None, 2, 2), (1, 2, 1), (None, 99, 1)],

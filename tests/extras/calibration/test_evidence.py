@@ -219,6 +219,7 @@ NOISE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ping.txt", "iperf3_bidir.txt", "iperf3_stream.jsonl"])
 def test_other_lines_are_ignored(tmp_path: Path, name: str) -> None:
     noisy = read(name).replace("\n", "\n".join(["", *NOISE, ""]))

@@ -90,6 +90,7 @@ def test_the_slowest_direction_and_the_median_of_repeats_are_used() -> None:
     assert fit_link([TCP, udp, *back], [], {}).settings == {"network.bandwidth": "200Mbit/s"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["all_reduce", "all_gather", "all_to_all", "broadcast"])
 @pytest.mark.parametrize(("cards", "latency"), [(None, 20e-6), (1, 20e-6), (None, 5e-3), (1, 5e-3)])
 def test_the_fast_model_equals_the_simulator(operation: str, cards: int | None, latency: float) -> None:
@@ -141,6 +142,7 @@ def test_half_of_a_published_table_predicts_the_rest(tmp_path: Path) -> None:
     assert errors[len(errors) // 2] <= 0.10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\r\n"), ("utf-8-sig", "\n"), ("utf-16", "\r\n")])
 def test_one_file_may_hold_both_tools_in_any_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     file = tmp_path / "both.txt"

@@ -94,6 +94,7 @@ def sum_pass_flops(waves: Iterable[WaveOps]) -> list[float]:
     return [math.fsum(op.flops for op in ops if op.purpose == purpose) for purpose in ("forward", "backward")]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_calls_and_bytes_are_those_of_the_flight_recorder(launched: Run, real: list[dict[str, Any]]) -> None:
     ledger = launched.ledger
@@ -105,6 +106,7 @@ def test_calls_and_bytes_are_those_of_the_flight_recorder(launched: Run, real: l
         assert list(map(describe_entry, rank["entries"])) == ours
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_losses_and_outputs_are_those_of_gloo(launched: Run, real: list[dict[str, Any]]) -> None:
     for ours, theirs in zip(read_ranks(launched.folder.parent), real, strict=True):
@@ -113,6 +115,7 @@ def test_losses_and_outputs_are_those_of_gloo(launched: Run, real: list[dict[str
         assert ours["outputs"] == theirs["outputs"]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("name", call_table.CALLS)
 def test_a_call_returns_or_raises_what_it_does_on_gloo(called: Run, real: list[dict[str, Any]], name: str) -> None:
@@ -121,6 +124,7 @@ def test_a_call_returns_or_raises_what_it_does_on_gloo(called: Run, real: list[d
     assert any("raised" in result for result in ours) == name.startswith("invalid")
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("name", [name for name, row in call_table.CALLS.items() if row.sent is not None])
 def test_a_call_sends_the_closed_form(called: Run, name: str) -> None:
@@ -128,6 +132,7 @@ def test_a_call_sends_the_closed_form(called: Run, name: str) -> None:
     assert called.ledger.sent_bytes_total[called.ledger.step == step].sum() == call_table.CALLS[name].sent
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("name", [name for name, row in call_table.CALLS.items() if row.overlaps is not None])
 def test_computation_overlaps_with_a_call_unless_it_was_waited_for(called: Run, name: str) -> None:
@@ -138,6 +143,7 @@ def test_computation_overlaps_with_a_call_unless_it_was_waited_for(called: Run, 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_fsdp2_makes_the_calls_of_mesh_shards(launched: Run) -> None:
     rows = launched.ledger[launched.ledger.step == STEADY["fsdp"]]
@@ -146,6 +152,7 @@ def test_fsdp2_makes_the_calls_of_mesh_shards(launched: Run) -> None:
     assert ours == Counter((op.op, op.purpose, op.tensor, op.payload_bytes) for op in ops)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_ddp_has_the_buckets_of_mesh_replicas(launched: Run) -> None:
     """A scenario's ledger has a row per unit, and its overlap policy regroups them into buckets."""
@@ -155,6 +162,7 @@ def test_ddp_has_the_buckets_of_mesh_replicas(launched: Run) -> None:
     assert list(zip(rows.op, rows.payload_bytes, strict=True)) == buckets
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("method", STEADY)
 def test_sent_bytes_and_flops_are_those_of_the_scenario(launched: Run, method: str) -> None:
@@ -168,6 +176,7 @@ def test_sent_bytes_and_flops_are_those_of_the_scenario(launched: Run, method: s
         assert sum_pass_flops(log.waves[index] for index in indices[start:end]) == sum_pass_flops(ops)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     ("method", "device_streams", "policy"), [("fsdp", True, "fsdp"), ("fsdp", False, "none"), ("ddp", True, "ddp")]

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.usefixtures("warm_host")
 SCRIPT = Path(__file__).with_name("scripts") / "background.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("length", "workers", "shapes_only"), [(1, 2, False), (2048, 6, True)])
 def test_they_leave_the_steps_alone_and_are_named_if_they_are_large(tmp_path, length, workers, shapes_only):
     run = simdist.launch(SCRIPT, [length, "thread"], workers=workers, out=tmp_path / "run", shapes_only=shapes_only)
@@ -21,6 +22,7 @@ def test_they_leave_the_steps_alone_and_are_named_if_they_are_large(tmp_path, le
     assert any("other threads" in line for line in describe_caveats(run.summary)) == (length > 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("style", "cause"), [("absent", "another rank has exited"), ("main", "in a second thread")])
 def test_a_call_that_the_other_rank_does_not_make_in_a_thread_fails(tmp_path, style, cause):
     with pytest.raises(ProgramError, match=cause):

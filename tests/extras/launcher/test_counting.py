@@ -23,6 +23,7 @@ def failed(tmp_path_factory):
     return simdist.load(folder), str(raised.value)
 
 
+@pytest.mark.slow
 def test_unequal_parts_are_encoded_as_messages(failed):
     (run, _), int8 = failed, get_cached_codec("int8")
     routed = sum(payload_bytes(int8.to_wire(torch.ones(size), torch.zeros)) for size in [128] * 5 + [256, 384, 512])
@@ -30,6 +31,7 @@ def test_unequal_parts_are_encoded_as_messages(failed):
     assert run.steps.error.between(1e-3, 0.05).tolist() == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rank", "cause"), list(enumerate(["thread", "forked", "ProcessGroupGloo", "rpc"])))
 def test_a_swallowed_error_fails_the_run_with_its_cause(failed, rank, cause):
     assert re.search(f"rank {rank} [^;]*{cause}", failed[1])

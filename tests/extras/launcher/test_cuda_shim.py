@@ -29,14 +29,17 @@ def features(tmp_path_factory):
 
 
 class TestFeatures:
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", FEATURES)
     def test_feature_works_on_every_rank(self, features, name):
         for outcomes in features[1]:
             assert outcomes[name] is None, outcomes[name]
 
+    @pytest.mark.slow
     def test_the_run_has_one_note_on_the_shim(self, features):
         assert count_cuda_notes(features[0]) == 1
 
+    @pytest.mark.slow
     def test_resharding_is_an_all_to_all_as_on_gpus(self, features):
         steps, ledger = features[0].steps, features[0].ledger
         rows = ledger[ledger.step == steps.step[steps.train_loss == -1].item()]
@@ -44,7 +47,7 @@ class TestFeatures:
         assert rows.sent_bytes_total.item() == 4 * 3 * (2 * 2 * 4)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_the_cuda_branch_records_the_same_steps_as_the_fallback_until_a_cuda_kernel_fails(tmp_path):
     script = SCRIPTS / "cuda_fallback.py"
     fallback = simdist.launch(script, workers=2, out=tmp_path / "cpu", settings={"launch.cuda_available": False})

@@ -34,6 +34,7 @@ def find_step(name):
     return 3 * list(WRAPPERS).index(name) + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WRAPPERS)
 def test_bytes_equal_the_closed_form(run, name):
     sent = [sum_bytes(run.ledger, step=find_step(name), purpose=one) for one in ("param_gather", "grad_reduce")]
@@ -41,6 +42,7 @@ def test_bytes_equal_the_closed_form(run, name):
     assert "idle_wrappers" not in run.summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "copies"), [("FULL_SHARD", 0), ("offloaded", 3)])
 def test_an_offloaded_shard_is_copied_for_both_passes_and_its_gradient_once(run, name, copies):
     log = read_program(run.folder / "program.json")
@@ -49,6 +51,7 @@ def test_an_offloaded_shard_is_copied_for_both_passes_and_its_gradient_once(run,
     assert sum(op.memory_bytes for op in ops if op.work == "host_copy") == copies * MODEL_BYTES / 4
 
 
+@pytest.mark.slow
 def test_the_headline_names_a_wrapper_that_reduces_no_gradient(tmp_path):
     (script := tmp_path / "train.py").write_text(
         "import torch\n"

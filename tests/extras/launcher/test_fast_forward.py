@@ -12,7 +12,8 @@ from tests.extras.launcher.test_shapes_only import list_operations
 pytestmark = pytest.mark.usefixtures("warm_host")
 
 
-@pytest.mark.exhaustive(keep=["ddp$"])
+@pytest.mark.slow
+@pytest.mark.cover(ids=["ddp$"])
 @pytest.mark.parametrize(
     "styles",
     [
@@ -43,7 +44,7 @@ def test_replays_save_passes_and_change_neither_operations_nor_memory(tmp_path, 
     assert fast.summary["peak_memory"] == full.summary["peak_memory"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_a_change_that_no_signature_shows_is_reported(tmp_path):
     run = simdist.launch(
         long_loops.__file__, ["hidden"], workers=1, out=tmp_path / "run", shapes_only=True, max_steps=30

@@ -22,6 +22,7 @@ def draw_inputs():
     return [torch.randn(1, heads, length, 8, generator=generator) for heads, length in ((4, 2), (2, 4), (2, 4))]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(("options", "rows"), MASKS)
 @pytest.mark.parametrize("scale", [None, 0.1])

@@ -65,13 +65,16 @@ def shapes(tmp_path_factory):
 
 
 class TestKernels:
+    @pytest.mark.slow
     def test_values_gradients_and_memory_are_right(self, data, shapes):
         errors = [x.error for name, x in (*data.items(), *shapes.items()) if x.error and name != "unsupported_option"]
         assert not errors, "\n".join(errors)
 
+    @pytest.mark.slow
     def test_an_option_without_a_stand_in_is_rejected(self, data):
         assert "ProgramError: flash_attn_func: got attention_chunk" in data["unsupported_option"].error
 
+    @pytest.mark.slow
     def test_shapes_only_records_the_same_work(self, data, shapes):
         def list_products(case):
             return [replace(op, operators=op.operators._replace(eager_bytes=0)) for op in case.ops if op.flops]
@@ -81,6 +84,7 @@ class TestKernels:
         for name in ("sdpa", "sdpa_dropout", "flash", "flash_varlen"):  # others copy in the layouts of their stand-ins
             assert shapes[name].ops == data[name].ops, name
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("name", "blocks", "passes"),
         [
@@ -98,6 +102,7 @@ class TestKernels:
         assert operators.attention_executed == pytest.approx(passes * blocks * BLOCK_FLOPS)
         assert operators.attention_flops == sum(op.flops for op in data[name].ops)
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("name", "tuned", "compiled"), [("flash", 0, 0), ("flash_window", 1, 0), ("flex_window", 0, 1)]
     )
@@ -106,15 +111,18 @@ class TestKernels:
         assert operators.tuned_attention == tuned * operators.attention_executed
         assert operators.compiled_attention == compiled * operators.attention_executed
 
+    @pytest.mark.slow
     def test_only_the_compiled_part_of_a_model_counts_as_compiled(self, data):
         operators = add_operators(op.operators for op in data["partly_compiled"].ops)
         assert (operators.compiled_calls, operators.calls) == (3, 6)
         assert operators.compiled_activations == operators.activations == 3 * 4 * 16
         assert operators.eager_calls == 3
 
+    @pytest.mark.slow
     def test_the_math_backend_stays_unfused(self, data):
         assert add_operators(op.operators for op in data["sdpa_math"].ops).attention_flops == 0
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("name", "format"),
         [
@@ -126,6 +134,7 @@ class TestKernels:
     def test_the_flags_of_the_script_select_the_rate(self, data, name, format):
         assert {op.format for op in data[name].ops if op.flops} == {format}
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("name", ["triton", "opaque_operator"])
     def test_a_skipped_kernel_moves_each_operand_once(self, shapes, name):
         skipped = [op for op in shapes[name].ops if op.what == "skipped"]
@@ -139,6 +148,7 @@ def fallbacks(tmp_path_factory):
 
 
 class TestHeadline:
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("kind", "sentence"),
         [
@@ -153,12 +163,15 @@ class TestHeadline:
         headline = describe_launch(fallbacks.summary, LaunchSettings(**fallbacks.settings))
         assert re.search(rf"{sentence} \(fallbacks.py:{line}\)", headline)
 
+    @pytest.mark.slow
     def test_the_shares_add_up_to_the_step(self, fallbacks):
         assert sum(entry["step_share"] for entry in fallbacks.summary["caveats"]) == pytest.approx(1, abs=0.03)
 
+    @pytest.mark.slow
     def test_skipped_kernels_are_listed(self, fallbacks):
         assert any(note.endswith("copy_kernel, square_kernel") for note in fallbacks.summary["notes"])
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(("changes", "slowdown"), [({"compute.tf32": True}, 1), ({}, 10)])
     def test_float32_is_not_named_where_it_matters_little(self, fallbacks, changes, slowdown):
         summary = {**fallbacks.summary, "step_seconds": slowdown * fallbacks.summary["step_seconds"]}

@@ -113,6 +113,7 @@ def test_the_shortest_timeout_expires_even_while_another_rank_polls():
     assert (ports[0].replies, ports[1].replies) == ([], [Reply.TIMEOUT])
 
 
+@pytest.mark.slow
 def test_endless_retries_are_a_deadlock():
     hub, _ = start_hub()
     hub.handle(1, Exit(None))

@@ -24,6 +24,8 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("size", "period", "is_named"), [(1, 100, False), (4096, 100, True), (4096, 10, False)])
 def test_much_work_in_the_first_step_is_named_unless_it_recurs(tmp_path, size, period, is_named):
     settings = {"compute.device": "cpu-core"} if size > 1 else {}
@@ -33,6 +35,8 @@ def test_much_work_in_the_first_step_is_named_unless_it_recurs(tmp_path, size, p
     assert any("step 1 computes" in note for note in run.summary["notes"]) == is_named
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("shapes_only", [False, True])
 def test_cleanup_after_max_steps_is_no_synchronization(tmp_path, shapes_only):
     script = SCRIPTS / "final_average.py"
@@ -41,12 +45,15 @@ def test_cleanup_after_max_steps_is_no_synchronization(tmp_path, shapes_only):
     assert run.summary["isolated_groups"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [[4, 4], [4, 9]])
 def test_cleanup_counts_if_a_rank_reaches_it_by_itself(tmp_path, steps):
     run = simdist.launch(SCRIPTS / "final_average.py", steps, workers=2, out=tmp_path / "run", max_steps=4)
     assert run.summary["sent_bytes_total"] == 2 * 8 * 8 * 4
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("length", "is_most"), [(1, False), (2048, True)])
 def test_no_bottleneck_is_named_if_most_bytes_are_left_out(call, length, is_most):
     status, printed, _ = call("launch", "--workers", 2, SCRIPTS / "background.py", length, "thread")

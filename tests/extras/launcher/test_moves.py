@@ -11,6 +11,7 @@ pytestmark = pytest.mark.usefixtures("warm_host")
 EXPECTED = {**move_table.MOVES, **move_table.CUDA_MOVES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shapes_only", [False, True])
 def test_moves_have_the_documented_results(tmp_path, shapes_only):
     file = tmp_path / "observed.json"

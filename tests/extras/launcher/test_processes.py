@@ -32,7 +32,7 @@ def read_files(rank):
 
 
 @pytest.mark.parametrize(("ending", "status"), [("return", 0), ("raise", 3)])
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ranks_finish_their_files_under_an_address_space_limit(ending, status):
     limit = max(16 << 20, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") >> 10)
     shell = ["sh", "-c", f'ulimit -v {limit}; exec "$@"', "sh"]
@@ -41,6 +41,7 @@ def test_ranks_finish_their_files_under_an_address_space_limit(ending, status):
     assert read_files(0) == read_files(1) == KEPT
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
 def test_a_stopped_launch_keeps_its_steps(number):
     with subprocess.Popen(

@@ -45,12 +45,14 @@ def collectives(tmp_path_factory):
 
 
 class TestCollectives:
+    @pytest.mark.slow
     def test_ranks_get_torchruns_environment_and_their_own_random_numbers(self, collectives):
         seen = [json.loads((collectives.folder.parent / f"rank{rank}.json").read_text()) for rank in range(4)]
         assert len({one.pop("random") for one in seen}) == 4
         expected = {"RANK": "3", "LOCAL_RANK": "1", "WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "1"}
         assert seen[3] == {**expected, "MASTER_ADDR": "127.0.0.1", "backend": "gloo", "args": ["--out", "a b"]}
 
+    @pytest.mark.slow
     def test_bytes_equal_the_closed_forms(self, collectives):
         sent = collectives.ledger.groupby("step").sent_bytes_total.sum()
         assert sent[1] == 5 * 2 * 3 * 32
@@ -59,6 +61,7 @@ class TestCollectives:
         assert (sent[4], sent[5], sent[6]) == (4 * 32 + 3 * 32, 4 * 32, 2 * (32 + 64))
         assert collectives.summary["sent_bytes_total"] == sent.sum()
 
+    @pytest.mark.slow
     def test_codecs_are_lossy_and_counted(self, collectives):
         row, ledger = collectives.steps.iloc[7], collectives.ledger
         assert 1e-3 < row.gather_error < 0.04
@@ -66,15 +69,18 @@ class TestCollectives:
         assert sum_bytes(ledger, step=8, op="all_reduce") == 2 * 3 * 2048
         assert 3 * 4096 < sum_bytes(ledger, step=8, op="all_gather") < 1.1 * 3 * 4096
 
+    @pytest.mark.slow
     def test_a_codec_that_encodes_nothing_is_reported(self, collectives):
         assert [note.split()[1] for note in collectives.summary["notes"] if "--wire" in note] == ["send=int4"]
 
+    @pytest.mark.slow
     def test_an_asynchronous_collective_overlaps_with_the_next_step(self, collectives):
         seconds = collectives.steps.simulated_seconds.diff()
         assert seconds.iloc[8] == 0
         assert seconds.iloc[9] == pytest.approx(2 * 3 * 200 / 1e6)
         assert collectives.steps.compute_seconds.iloc[9] == pytest.approx(2 * 64**3 / 1e9)
 
+    @pytest.mark.slow
     def test_losses_come_from_the_output(self, collectives):
         assert collectives.steps.train_loss.dropna().to_dict() == {9: 1.5}
         assert collectives.summary["final_val_loss"] == 6
@@ -95,11 +101,13 @@ class TestTraining:
 
     MODEL = 4 * 32 * 32 * 8
 
+    @pytest.mark.slow
     def test_steps_follow_the_optimizer(self, training):
         assert training.summary["steps"] == 8 * 4
         assert training.steps.train_loss.notna().tolist() == [True] * 28 + [False] * 4
         assert set(training.steps.lr) == {0.5}
 
+    @pytest.mark.slow
     def test_bytes_equal_the_closed_forms(self, training):
         def count(step, purpose):
             return sum_bytes(training.ledger, step=step, purpose=purpose)
@@ -112,16 +120,19 @@ class TestTraining:
         assert count(27, "redistribute") == 2 * 3 * 32 * 32 * 8
         assert count(31, "activations") == 2 * 3 * 32 * 32 * 8
 
+    @pytest.mark.slow
     def test_compute_time_follows_the_flops(self, training):
         # The first layer's input needs no gradient.
         assert training.steps.compute_seconds[14] == pytest.approx((3 * 4 - 1) * 2 * 8 * 32 * 32 / 1e9)
 
+    @pytest.mark.slow
     def test_fsdp_overlaps_only_with_device_streams(self, training):
         (on_cpu,) = simdist.retime(training, {"overlap.device_streams": False})
         assert training.steps.hidden_comm_seconds[14] > 0.5 * training.steps.compute_seconds[14]
         assert on_cpu.steps.hidden_comm_seconds[14] == 0
         assert on_cpu.steps.hidden_comm_seconds[6] == training.steps.hidden_comm_seconds[6]
 
+    @pytest.mark.slow
     def test_repeated_steps_are_stored_once(self, training):
         steps = json.loads((training.folder / "program.json").read_text())["workers"][0]["steps"]
         assert steps[13] == steps[14]
@@ -143,6 +154,7 @@ class TestTraining:
         assert retimed.summary["simulated_seconds"] == pytest.approx(fresh.summary["simulated_seconds"], rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "pattern"),
     [

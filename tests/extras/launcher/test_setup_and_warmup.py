@@ -59,7 +59,7 @@ def test_one_site_takes_twice_the_compute_of_two(run):
     assert alone.seconds[2] - alone.seconds[1] == pytest.approx(2 * run.steps.compute_seconds[2], rel=0.02)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(("cluster", "site"), [(["1xh100"] * 2, "1xh100"), (["2xa100", "2xh100"], "2xh100")])
 def test_a_reports_one_site_line_equals_a_launch_there(tmp_path_factory, cluster, site):
     across = launch(tmp_path_factory.mktemp("across"), steps=100, cluster=cluster, link="1Gbit/s")
@@ -90,7 +90,8 @@ def test_a_compressing_hook_has_a_one_site_line(tmp_path):
     assert simulate_one_site(read_run(across.folder), read_timing_config(across.folder)).workers == 1
 
 
-@pytest.mark.exhaustive(keep=["100-300"])
+@pytest.mark.slow
+@pytest.mark.cover(ids=["100-300"])
 @pytest.mark.parametrize(("warmup", "steps"), [(100, 300), (100, 50), (2, 50)])
 def test_a_curve_has_the_whole_warmup_of_powersgd(tmp_path, warmup, steps):
     run = launch(tmp_path, warmup, steps=steps, workers=2)
@@ -98,7 +99,7 @@ def test_a_curve_has_the_whole_warmup_of_powersgd(tmp_path, warmup, steps):
     assert steps < warmup or any(f"times after {warmup} steps of warm-up" in note for note in run.summary["notes"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_the_step_time_of_powersgd_is_that_of_compressed_steps(tmp_path, call):
     run = launch(tmp_path, 1000, workers=2)
     assert [kind["sent_bytes_per_worker_per_step"] for kind in run.summary["communication"]] == [FACTORS]

@@ -103,6 +103,7 @@ mv blob.incomplete blob
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="mounts need Linux")
 @pytest.mark.parametrize("user", ["own", "unprivileged"])
 def test_overlays_cover_other_mounts_owners_and_odd_names(user):

@@ -49,7 +49,7 @@ def locate(text):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["encoded"])
+@pytest.mark.cover(ids=["encoded"])
 @pytest.mark.parametrize(
     ("styles", "options", "processes"),
     [
@@ -91,40 +91,45 @@ def large(tmp_path_factory):
 
 
 class TestLargeScript:
+    @pytest.mark.slow
     def test_memory_is_weights_gradients_and_momentum_but_is_not_allocated(self, large):
         assert large.summary["peak_memory"]["in_use_bytes"] == pytest.approx(3 * 4 * WEIGHTS, rel=1e-3)
         assert large.summary["peak_rss_bytes"] < 2e9
 
+    @pytest.mark.slow
     def test_verdict_follows_the_retimed_device(self, large):
         found = [json.loads(file.read_text())["peak_memory"] for file in large.folder.glob("retimed/*/summary.json")]
         assert {one["device_bytes"]: one["verdict"] for one in found} == {80e9: "does not fit", 1e12: "fits"}
 
+    @pytest.mark.slow
     def test_notes_name_the_lines_that_read_placeholders_and_the_ranks_that_ran(self, large):
         notes = " ".join(large.summary["notes"])
         assert locate("loss.item()") in notes
         assert locate("assert count") not in notes
         assert "ranks 0, 1, 5, 31" in notes
 
+    @pytest.mark.slow
     def test_existing_files_are_unchanged_and_no_weights_are_written(self, large):
         folder = large.folder.parent
         assert {file.name: file.read_text() for file in (folder / "old").iterdir()} == dict.fromkeys(OLD_FILES, "real")
         assert {file.name for file in folder.iterdir()} == {"old", "corpus", "curve.csv", "run", "new.log"}
         assert "old/saved" in " ".join(large.summary["notes"])
 
+    @pytest.mark.slow
     def test_steps_repeat_over_the_curve_and_placeholders_are_no_losses(self, large):
         steps, sent = large.steps, 2 * 31 / 32 * 4 * WEIGHTS
         assert (len(steps), steps.val_loss.dropna().tolist(), steps.train_loss.count()) == (1000, [3.5, 3.0], 0)
         assert set(steps.sent_bytes_per_worker[1:]) == {sent}
         assert large.summary["simulated_seconds"] == pytest.approx(1000 * sent * 8 / 1e9, rel=1e-3)
 
-    @pytest.mark.exhaustive
+    @pytest.mark.cover(0)
     def test_report_and_compare_name_the_curve(self, large, tmp_path, capsys):
         for words in (("report", large.folder, "--out", tmp_path / "report"), ("compare", large.folder, large.folder)):
             run_command(*words)
             assert "imported" in capsys.readouterr().out
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("style", ["meta", "fake", "stubborn"])
 def test_own_fake_tensors_and_caught_exits_give_the_closed_forms(tmp_path, style):
     run = simdist.launch(WITHOUT_DATA, [style], workers=2, out=tmp_path / "run", shapes_only=True, max_steps=3)
@@ -141,18 +146,20 @@ def test_sharded_memory_is_the_shards_of_all_state_and_the_buffers_of_a_few_laye
     assert layer <= run.summary["peak_memory"]["in_use_bytes"] - 4 * 32 * layer / 2 <= 3 * layer
 
 
+@pytest.mark.slow
 def test_the_peak_memory_of_a_single_step_gets_a_note(tmp_path):
     run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True, max_steps=1)
     assert any("a single step" in note for note in run.summary["notes"])
 
 
+@pytest.mark.slow
 def test_host_buffers_are_not_gpu_memory(tmp_path):
     run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True)
     assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(2 * 4 * WEIGHTS, rel=1e-3)
     assert not any("a single step" in note for note in run.summary["notes"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.timeout(900)
 def test_llama_3_8b_agrees_with_its_plan(tmp_path):
     script = Path(__file__).parents[3] / "scenarios" / "scripts" / "llama_fsdp2.py"
@@ -168,6 +175,7 @@ def test_llama_3_8b_agrees_with_its_plan(tmp_path):
     assert run.summary["peak_memory"]["reserved_bytes"] == pytest.approx(plan.memory.reserved(), rel=0.1)
 
 
+@pytest.mark.slow
 def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
     with pytest.raises(ProgramError) as raised:
         simdist.launch(
@@ -182,7 +190,7 @@ def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
         assert locate(text) in str(raised.value)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_periodic_steps_over_a_curve_equal_a_real_launch_of_that_length(tmp_path):
     (tmp_path / "log.txt").write_text("step 41 loss 3.0\n")
     curve = {"shapes_only": True, "losses": tmp_path / "log.txt", "loss_pattern": r"step (\d+) loss (\S+)"}
@@ -194,13 +202,13 @@ def test_periodic_steps_over_a_curve_equal_a_real_launch_of_that_length(tmp_path
     assert short.steps.simulated_seconds.tolist() == pytest.approx(whole.steps.simulated_seconds.tolist(), rel=1e-9)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_loop_that_waits_for_a_value_fails_with_its_line(tmp_path):
     with pytest.raises(ProgramError, match=locate("while error")):
         simdist.launch(WITHOUT_DATA, ["endless"], workers=1, out=tmp_path / "run", shapes_only=True)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_too_many_differing_ranks_fail_with_the_call(tmp_path):
     with pytest.raises(ProgramError, match=r"all_reduce of 1 .* rank 127 .*all_reduce of 64 .*launch.ranks=all"):
         simdist.launch(STYLES, ["unequal_groups"], workers=128, out=tmp_path / "run", shapes_only=True)

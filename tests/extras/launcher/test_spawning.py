@@ -17,6 +17,7 @@ def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("workers", "method"), [pytest.param(2, "spawn", marks=pytest.mark.slow), (1, "fork")])
 def test_spawned_processes_become_the_ranks(workers, method):
     run = simdist.launch(SCRIPTS / "spawning.py", ["parent", method], workers=workers)
@@ -25,7 +26,8 @@ def test_spawned_processes_become_the_ranks(workers, method):
     assert run.retime({"network.bandwidth": "1Mbit/s"})[0].summary["step_seconds"] > run.summary["step_seconds"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("args", "options", "pattern"),
     [
@@ -39,6 +41,7 @@ def test_a_failed_spawn_names_its_cause(args, options, pattern):
         simdist.launch(SCRIPTS / "spawning.py", ["parent", *args], **options)
 
 
+@pytest.mark.slow
 def test_training_in_a_subprocess_is_an_error():
     Path("worker.py").write_text("")
     Path("train.py").write_text("import subprocess, sys\nsubprocess.run([sys.executable, 'worker.py'])")

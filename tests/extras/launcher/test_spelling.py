@@ -32,6 +32,7 @@ train(scale)
 MISLEADING = "simdist.log(end_step=True), mp.spawn(main), retain_graph, import triton"
 
 
+@pytest.mark.slow
 def test_renaming_and_commenting_changes_nothing(tmp_path):
     runs = []
     for number, (comment, option, variable) in enumerate([("", "a", "b"), (MISLEADING, "apex", "triton")]):
@@ -46,6 +47,7 @@ def test_renaming_and_commenting_changes_nothing(tmp_path):
     assert any(note.endswith("the device: scale (train.py:4)") for note in plain.summary["notes"])
 
 
+@pytest.mark.slow
 def test_a_script_that_ends_its_step_after_several_updates_has_only_those_steps(tmp_path):
     (script := tmp_path / "train.py").write_text(
         "import simdist, torch\n"

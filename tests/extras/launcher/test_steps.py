@@ -66,7 +66,8 @@ def test_a_future_delays_only_the_step_that_waits_for_it(run):
     assert sum("send at loops.py" in note for note in run.summary["notes"]) == 1
 
 
-@pytest.mark.exhaustive(keep=["in_place", "no_module"])
+@pytest.mark.slow
+@pytest.mark.cover(ids=["in_place", "no_module"])
 @pytest.mark.parametrize(("style", "shapes_only"), [("in_place", True), ("data", False), ("no_module", False)])
 def test_max_steps_counts_updates_without_an_optimizer(tmp_path, style, shapes_only):
     run = simdist.launch(OWN_UPDATES, [style], workers=2, out=tmp_path / "run", max_steps=3, shapes_only=shapes_only)
@@ -75,7 +76,7 @@ def test_max_steps_counts_updates_without_an_optimizer(tmp_path, style, shapes_o
         assert run.steps["before"].tolist() == run.steps["after"].tolist() == [1, 2, 3]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_max_steps_fails_if_updates_leave_no_trace(tmp_path):
     with pytest.raises(ProgramError, match=r"257 backward passes.*end_step"):
         simdist.launch(OWN_UPDATES, ["hidden"], workers=1, out=tmp_path / "run", max_steps=3)
@@ -87,21 +88,25 @@ def bare_run(tmp_path_factory):
     return simdist.launch(script, workers=2, out=tmp_path_factory.mktemp("bare") / "run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["first", "train_loss", "last", "evaluated"])
 def test_without_modules_a_metric_belongs_to_its_iteration(bare_run, column):
     assert bare_run.steps[column].tolist() == list(range(1, 10))
 
 
+@pytest.mark.slow
 def test_without_modules_a_rare_metric_belongs_to_its_iteration(bare_run):
     for column in ("rare_before", "rare_after"):
         assert bare_run.steps.dropna(subset=column).step.tolist() == [3, 6, 9]
 
 
+@pytest.mark.slow
 def test_a_subclass_that_adds_no_work_takes_the_time_of_adamw(bare_run):
     plain, *subclasses = bare_run.steps.compute_seconds[1::3]
     assert subclasses == pytest.approx([plain, plain])
 
 
+@pytest.mark.slow
 def test_reading_a_partial_metric_takes_neither_bytes_nor_time(bare_run):
     assert set(bare_run.steps["total"].dropna()) == {3.0}
     assert bare_run.steps.compute_seconds[1] == pytest.approx(bare_run.steps.compute_seconds[7])

@@ -44,6 +44,8 @@ def list_ops(run, case):
     return [op for index in waves for op in log.waves[index] if isinstance(op, ComputeOp)]
 
 
+@pytest.mark.slow
+@pytest.mark.cover(25)
 @pytest.mark.parametrize("case", EXPECTED, ids=lambda case: case.__name__)
 def test_bytes_equal_the_closed_form(run, case):
     ops = list_ops(run, case)
@@ -51,6 +53,7 @@ def test_bytes_equal_the_closed_form(run, case):
     assert (in_passes, sum(op.memory_bytes for op in ops)) == EXPECTED[case]
 
 
+@pytest.mark.slow
 def test_copies_take_the_time_of_the_bus_and_host_work_none(run):
     seconds = run.steps.compute_seconds[1 + traffic.CASES.index(traffic.offload)]
     if run.settings["launch"]["args"] == ["cuda"]:

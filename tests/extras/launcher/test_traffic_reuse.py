@@ -25,6 +25,7 @@ def has_note(run):
     return any("a pass changed" in note for note in run.summary["notes"])
 
 
+@pytest.mark.slow
 def test_reused_steps_equal_counted_steps_also_where_they_differ(tmp_path):
     reused = launch(tmp_path)
     counted = launch(tmp_path, "counted")
@@ -36,6 +37,8 @@ def test_reused_steps_equal_counted_steps_also_where_they_differ(tmp_path):
     assert not has_note(reused)
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("dependency", ["read", "select"])
 def test_forward_pass_that_depends_on_values_is_always_counted(tmp_path, dependency):
     run = launch(tmp_path, dependency)
@@ -43,6 +46,7 @@ def test_forward_pass_that_depends_on_values_is_always_counted(tmp_path, depende
     assert not has_note(run)
 
 
+@pytest.mark.slow
 def test_further_differentiable_operator_in_a_forward_pass_is_named_in_its_step(tmp_path):
     run = launch(tmp_path, "activation")
     assert has_note(run)
@@ -50,10 +54,13 @@ def test_further_differentiable_operator_in_a_forward_pass_is_named_in_its_step(
     assert run.steps.forward_modes[ODD_STEP:].all()
 
 
+@pytest.mark.slow
 def test_communication_hook_is_counted_in_every_step(tmp_path):
     assert launch(tmp_path, "hook").steps.modes.all()
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("change", "first_counted"), [("matmul", ODD_STEP), ("elementwise", RECOUNTED_STEP)])
 def test_unforeseen_change_is_named_and_ends_the_reuse(tmp_path, change, first_counted):
     run = launch(tmp_path, change)

@@ -57,7 +57,8 @@ def draw_log(seed):
     return rows, {**plan, "step_column": axis}, (train, validation)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("first_seed", range(0, 300, 50))
 def test_random_counters_give_the_true_steps(read, first_seed):
     for seed in range(first_seed, first_seed + 50):
@@ -135,6 +136,7 @@ def format_steps(count, separator):
     return {step: count.format(step, 12_000).replace("_", separator) for step in (500, 1000, 12_000)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["csv", "jsonl", "parquet", "Trainer", "modded-nanogpt", "unknown"])
 @pytest.mark.parametrize(("count", "separator"), [*((x, " ") for x in COUNTS), *((COUNTS[-1], x) for x in ".'\u202f")])
 def test_step_of_a_total_is_read_in_every_format(read, tmp_path, kind, count, separator):

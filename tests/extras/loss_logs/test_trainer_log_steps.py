@@ -29,8 +29,8 @@ def assert_true_curve(curve, run):
     assert not any("assumed" in note for note in curve.notes)
 
 
-@pytest.mark.sample(2)
-@pytest.mark.limit(8)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("style", ["header", "buffered"])
 @pytest.mark.parametrize("first_seed", range(0, 200, 20))
 def test_random_run_gives_the_true_steps_or_an_error(read, first_seed, style):
@@ -49,7 +49,7 @@ def test_random_run_gives_the_true_steps_or_an_error(read, first_seed, style):
     assert accepted >= (10 if style == "header" else 2)
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_random_run_is_read_with_progress_bars_or_its_arguments(read, seed):
     run = draw_run(seed)
@@ -80,6 +80,7 @@ def test_run_with_one_possible_schedule_is_read(read, run):
     assert_true_curve(read(run.print_log()), run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "setting"),
     [
@@ -106,6 +107,7 @@ def test_uncertain_evaluations_are_noted_or_rejected(read):
         read(replace(PRETRAINING, logging_steps=100, eval_steps=1000, stop=1900).print_log() + "logging_steps=100\n")
 
 
+@pytest.mark.slow
 def test_saved_checkpoints_fix_the_evaluations(read):
     run = replace(PRETRAINING, eval_steps=700)
     row = run.print_row("eval_loss", 700)

@@ -63,6 +63,7 @@ def test_the_clock_stops_during_a_collective(monkeypatch):
     assert dist.all_to_all_single is exchange
 
 
+@pytest.mark.slow
 def test_whole_rounds_are_timed_after_the_warm_up():
     local = override(scenario(), {"mesh.replicas": 2, "schedule": {"name": "diloco", "every": 2}})
     window = find_window(local, build_job(local, load_task(local)), 3)

@@ -99,6 +99,7 @@ def test_profiles_of_one_process_time_plans_and_reports(call):
     assert simdist.load("report/.retimed-runs/run").steps.compute_seconds.mean() == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", ["mesh.stages=2", "mesh.sharding=optimizer", "wire.params=int8", "wire.grads=int8", "schedule=gossip"]
 )

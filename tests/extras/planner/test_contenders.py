@@ -182,7 +182,7 @@ def test_every_contender_has_its_rounds_and_no_clock_of_its_own(every, steps):
     assert [planned.ladders[label][0].least_multiplier for label in ("AdamW", name)] == [1, 0.5]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", ["Muon", LOW_RANK, *(one.settings[len(one.ladder) // 2].name for one in FAMILIES[3:])])
 def test_a_neighbor_trains_its_own_setting_and_is_planned_as_in_the_ranking(name):
     ranked = rank({name: 1.0, "AdamW": 60.0})
@@ -204,7 +204,7 @@ def test_a_neighbor_trains_its_own_setting_and_is_planned_as_in_the_ranking(name
         assert [real[key] for key in BASELINE] == [row[key] for key in BASELINE]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.filterwarnings("ignore:these settings of the scenario are not carried over")
 @pytest.mark.parametrize("family", FAMILIES[::-1], ids=lambda family: family.label)
 def test_a_real_job_can_train_every_family(family):

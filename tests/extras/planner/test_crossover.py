@@ -42,6 +42,7 @@ def find(monkeypatch):
     return find
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rates", [(), (1e7,), (1e7, 1e8, 1e9, 1e10)])
 @pytest.mark.parametrize(("alone", "expected"), [(3.0, 2e9), (21.0, 2e8), (1.001, 4e12)])
 def test_the_crossover_is_where_the_transfer_takes_the_spare_time(find, rates, alone, expected):

@@ -56,6 +56,7 @@ def test_each_guess_widens_the_range():
     assert measure_width(**custom, mfu=0.4) < measure_width(device="h100") < measure_width(**custom)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("software", [{}, {"compute.software": "eager"}])
 def test_a_given_mfu_sets_the_time_at_every_value_and_no_memory(software):
     unset = plan(build(software), CACHE)
@@ -78,6 +79,7 @@ def test_a_v100_computes_in_float16():
     assert build({"compute.device": "a100"}).computes_in == "bfloat16"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("context", [1024, 32768])
 def test_fused_software_is_faster_than_eager_at_every_context(context):
     settings = {"workload.context": context, "workload.batch": 32768 // context, "mesh.shards": 1}
@@ -85,6 +87,7 @@ def test_fused_software_is_faster_than_eager_at_every_context(context):
     assert fused.step_seconds < eager.step_seconds
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_the_range_holds_a_published_step_of_a_small_model_on_an_rtx_4090():
     """Qwen2.5-0.5B in IST-DASLab/llmq at b77d969164ac, benchmarks/1x4090/qwen-0.5b.yaml."""
@@ -110,6 +113,7 @@ def test_a_constant_table_meets_shapes_in_a_dry_run():
     assert decoded.shape == (5, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "is_named"),
     [({"compute.device": "a6000"}, True), ({"compute.device": "a6000", "compute.mfu": 0.3}, False), ({}, False)],

@@ -10,7 +10,7 @@ from tests.extras.planner.drawn_plans import check_scenario, check_seed
 from tests.extras.planner.test_steady_state import configure_pair
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_drawn_plan_equals_its_run(seed, tmp_path):
     assert check_seed(seed, tmp_path) != "diverged"

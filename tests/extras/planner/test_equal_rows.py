@@ -54,8 +54,8 @@ def index_rows(ranked):
     return {row.candidate.label: row for row in ranked.methods}
 
 
-@pytest.mark.sample(1)
-@pytest.mark.limit(3)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_sites_give_at_most_as_many_times_the_throughput_of_one(select, seed):
     draw = random.Random(seed)
@@ -89,6 +89,7 @@ def test_an_outer_step_gets_the_connections_of_the_buckets_unless_they_are_given
     assert [difference.condition.name for difference in kept.differences] == ["connections"]
 
 
+@pytest.mark.slow
 def test_connections_that_matter_only_on_other_links_are_in_the_curves_alone(select):
     select("DiLoCo")
     slow, fast = (
@@ -169,6 +170,7 @@ class Variant(Muon):
         return await super().update(*arguments)
 
 
+@pytest.mark.slow
 def test_a_subclass_ties_with_the_row_of_its_method(select):
     select("Muon")
     rows = index_rows(ranking.rank_methods(vary_scenario(build("1Gbit/s,1ms"), {"optimizer": Variant(lr=0.02)})))
@@ -176,6 +178,7 @@ def test_a_subclass_ties_with_the_row_of_its_method(select):
     assert rows["As configured"].plan.sent == rows["Muon"].plan.sent
 
 
+@pytest.mark.slow
 def test_the_users_method_is_ranked_on_its_steady_period_despite_given_steps(select):
     select()
     settings = {"compression.replicas": {"name": "powersgd", "rank": 1, "start": 1000}}
@@ -183,6 +186,7 @@ def test_the_users_method_is_ranked_on_its_steady_period_despite_given_steps(sel
     assert row.plan.step_seconds == pytest.approx(plan(build("1Gbit/s,1us", **settings, **row.settings)).step_seconds)
 
 
+@pytest.mark.slow
 def test_a_start_up_that_costs_the_lead_is_named(select):
     select()
     compression = {"name": "powersgd", "rank": 1, "start": 1000}

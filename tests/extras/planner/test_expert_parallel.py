@@ -63,7 +63,6 @@ def test_unsharded_experts_accumulate_their_gradients_in_place():
 
 @pytest.mark.slow
 @pytest.mark.cover(1)
-@pytest.mark.limit(6)
 @pytest.mark.parametrize(("shards", "experts", "tensor"), [(2, 2, 2), (8, 4, 1), (4, 4, 1), (1, 1, 4)])
 @pytest.mark.parametrize("family", FAMILIES, ids=lambda one: one.label)
 def test_bytes_between_replicas_do_not_depend_on_the_layout(family, shards, experts, tensor):
@@ -88,7 +87,7 @@ def test_bytes_between_replicas_do_not_depend_on_the_layout(family, shards, expe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stages", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("stages", [1, pytest.param(2, marks=pytest.mark.cover(0))])
 def test_shortcuts_and_retiming_give_the_time_of_a_new_plan(stages, tmp_path):
     network = {"topology": "two-level", "island_size": 2, "island_bandwidth": "80Mbit/s", "bandwidth": "8Mbit/s"}
     planned = make_plan(mesh__stages=stages, accumulate=2, overlap__policy="fsdp", network=network)
@@ -102,7 +101,7 @@ def test_shortcuts_and_retiming_give_the_time_of_a_new_plan(stages, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "lora"), [pytest.param("qwen2_moe", None, marks=pytest.mark.exhaustive), ("qwen3_moe", 4)]
+    ("model", "lora"), [pytest.param("qwen2_moe", None, marks=pytest.mark.cover(0)), ("qwen3_moe", 4)]
 )
 def test_hugging_face_models_divide_only_their_routed_experts(model, lora):
     workload = {"name": "transformers", "model": model, "config": QWEN, "context": 16, "batch": 3, "lora": lora}

@@ -48,7 +48,7 @@ def test_a_setting_has_the_values_that_its_name_states(family):
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("family", FAMILIES[2:], ids=attrgetter("label"))
 def test_each_rung_sends_less_than_the_one_before(family):
     sizes = {"mesh.shards": 1, "workload.vocabulary": 512, "workload.tied": False}
@@ -87,6 +87,7 @@ def test_a_pipeline_replaces_the_replicas_at_the_same_global_batch():
     assert not describe_pipeline(build_scenario({"mesh.stages": 2}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "given", "kinds"),
     [

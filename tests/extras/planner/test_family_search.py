@@ -104,7 +104,7 @@ def test_one_replica_has_only_the_optimizers_and_the_ranks_of_orth_dion():
     assert names == ["AdamW", "Muon", *(f"Orth-Dion (rank 1/{n})" for n in (4, 8, 16))]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("label", ["DiLoCo", "Streaming DiLoCo", "SparseLoCo"])
 def test_a_long_interval_has_the_time_of_its_own_plan_without_a_dry_run(label):
     search = build_search()
@@ -116,7 +116,7 @@ def test_a_long_interval_has_the_time_of_its_own_plan_without_a_dry_run(label):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["Orth-Dion", "SparseLoCo", "MuLoCo"])
+@pytest.mark.cover(ids=["Orth-Dion", "SparseLoCo", "MuLoCo"])
 @pytest.mark.parametrize("label", LADDERS)
 def test_the_search_equals_a_scan_of_full_plans_on_a_drawn_link(label):
     draw = random.Random(label)

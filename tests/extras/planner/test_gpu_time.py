@@ -35,6 +35,7 @@ def time_token(estimate):
     return (estimate.busy["forward"] + estimate.busy["backward"]) / estimate.global_batch
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_a_token_at_128k_context_costs_twice_one_at_4k():
     """Megatron-LM on B200: 82 and 173 us (MooreThreads/SimuMax at 4dcaae513ba7)."""
@@ -43,6 +44,7 @@ def test_a_token_at_128k_context_costs_twice_one_at_4k():
     assert time_token(long) / time_token(short) == pytest.approx(173 / 82, rel=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("software", ["eager", "fused"])
 def test_small_micro_batches_are_bound_by_launches(software):
     """nanotron on 8 H100s: 18.98 s and 4.66 s (Hugging Face's Ultra-Scale Playbook)."""
@@ -54,6 +56,7 @@ def test_small_micro_batches_are_bound_by_launches(software):
     assert small.step_seconds / large.step_seconds == pytest.approx(18.98 / 4.66, rel=0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["rtx4090", "l40s", "b200", "a100"])
 def test_a_device_brings_its_own_links(device):
     named = plan({"compute.device": device})
@@ -74,6 +77,7 @@ def test_float8_is_faster_only_where_the_device_has_it():
         assert any(note.startswith("precision.matmul") for note in float8.notes)
 
 
+@pytest.mark.slow
 def test_a_fused_loss_keeps_no_float32_logits():
     eager, fused = (plan({"compute.software": name}).memory.in_use() for name in ("eager", "fused"))
     logits = 4 * 2048 * 128256
@@ -94,6 +98,8 @@ def test_an_unclear_speed_is_rejected(text):
         parse_measured_step(text)
 
 
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("layout", [{}, {"mesh.shards": 16, "activation_checkpointing": "full"}, {"mesh.tensor": 2}])
 def test_the_measured_setup_takes_the_measured_time(layout):
     scaled = plan(**SITES, measured="0.2s", measured_on=layout)
@@ -128,6 +134,7 @@ def test_tensor_parallelism_across_servers_has_a_note_and_a_wider_range():
     assert [any(note.startswith("mesh.tensor") for note in one.notes) for one in (within, across)] == [False, True]
 
 
+@pytest.mark.slow
 def test_methods_tie_only_if_their_errors_can_reverse_the_order():
     every_step, often, rarely = (
         plan({"schedule": schedule}, **SITES)
@@ -182,6 +189,7 @@ def test_a_plan_relies_on_a_fused_loss_only_if_it_is_named(changes, fits):
     assert plan({"workload.batch": 8, "compute.memory": "30GB", **changes}).memory.fits() == fits
 
 
+@pytest.mark.slow
 def test_the_logits_of_the_loss_are_counted_apart():
     passes = [op for wave in plan({}).ops[0] for op in wave if getattr(op, "operators", None)]
     assert sum(op.operators.logits for op in passes) == 3 * 4 * 2048 * 128256

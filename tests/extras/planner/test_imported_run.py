@@ -53,7 +53,7 @@ def pair(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["streaming", "pipeline"])
+@pytest.mark.cover(1, ids=["streaming", "pipeline"])
 @pytest.mark.parametrize("name", ["every_step", "diloco", "streaming_diloco", "pipeline"])
 def test_time_to_loss_equals_that_of_the_trained_run(name, import_text, tmp_path):
     optimizer = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2}} if name == "every_step" else {}
@@ -85,6 +85,7 @@ def test_the_folder_records_the_file_and_leaves_unlogged_steps_empty(pair):
         _ = run.parameters
 
 
+@pytest.mark.slow
 def test_samples_are_read_with_the_advised_batch(tmp_path):
     file = tmp_path / "Train_Samples_train_loss.csv"
     file.write_text("step,train_loss\n0,4\n16,3\n32,2\n")
@@ -96,6 +97,7 @@ def test_samples_are_read_with_the_advised_batch(tmp_path):
     assert "16 samples per step" in summary["imported_losses"]["reading"][0]
 
 
+@pytest.mark.slow
 def test_the_folder_of_a_sweep_is_planned_again_with_each_methods_curve(pair, tmp_path):
     again = simdist.plan(str(pair), out=tmp_path / "again")
     assert [run.summary for run in again] == [run.summary for run in simdist.load(pair)]
@@ -103,6 +105,7 @@ def test_the_folder_of_a_sweep_is_planned_again_with_each_methods_curve(pair, tm
     assert build_comparison(again.folders).timings.common == DEFAULT_BANDWIDTHS
 
 
+@pytest.mark.slow
 def test_a_report_has_bandwidths_without_retiming(pair, import_text):
     comparison = build_comparison([pair])
     assert [method.label for method in comparison.shown] == ["plain", "local"]
@@ -150,6 +153,7 @@ def test_the_advice_on_a_contradicting_batch_is_accepted(call, tmp_path):
     assert call(*words, "--compare")[0] == 2
 
 
+@pytest.mark.slow
 def test_a_single_published_loss_is_compared_with_a_curve(import_text):
     published = import_text("tokens,val_loss\n8000,3\n", "published")
     curve = import_text("step,train_loss,val_loss\n100,4,4\n300,2,2\n", "curve")
@@ -169,6 +173,7 @@ def test_explicit_steps_cut_the_curve_with_a_note(import_text):
     assert any("1,000" in note for note in run.summary["notes"])
 
 
+@pytest.mark.slow
 def test_a_curve_that_ends_in_infinity_has_diverged(import_text):
     run = import_text("step,val_loss\n10,3\n20,inf\n")
     assert (run.record.diverged, run.summary["final_val_loss"]) == (True, None)

@@ -40,8 +40,8 @@ def search(scenario, given=()):
     return LayoutSearch(scenario, given, CACHE).plan_fastest(scenario)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.limit(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -66,6 +66,7 @@ def test_no_layout_with_room_in_memory_is_clearly_faster(settings):
     assert best.step_seconds <= MIN_GAIN**2 * fastest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis", ["tensor", "experts"])
 def test_no_layout_is_faster_than_its_bound(axis):
     mesh = {"mesh.shards": 1} if axis == "tensor" else {"workload.experts": 8, "workload.active_experts": 1}
@@ -81,6 +82,7 @@ def test_experts_stay_in_place_if_their_weights_outweigh_the_tokens():
     assert search(scenario, ["mesh.tensor"])[1].settings["mesh.experts"] == 2
 
 
+@pytest.mark.slow
 def test_a_pipeline_tries_no_micro_batch_beyond_the_first_slower_one(monkeypatch):
     timed = []
     plan_layout = PassEstimator.plan
@@ -96,6 +98,7 @@ def test_a_pipeline_tries_no_micro_batch_beyond_the_first_slower_one(monkeypatch
     assert best.scenario.workload.batch == 1
 
 
+@pytest.mark.slow
 def test_a_method_with_more_state_gets_the_layout_of_its_own_search():
     slow = {"workload.context": 512, "workload.depth": 4, "accumulate": 2, "network.server_bandwidth": "50Gbit/s"}
     adamw, _ = search(build_scenario(slow), ["mesh.tensor"])
@@ -106,6 +109,7 @@ def test_a_method_with_more_state_gets_the_layout_of_its_own_search():
     assert fit.settings == search(diloco, ["mesh.tensor"])[1].settings
 
 
+@pytest.mark.slow
 def test_layouts_that_are_added_for_more_state_are_tried_in_order_of_speed(monkeypatch):
     shared = [(1.0, {"workload.batch": 100_000}), (3.0, {"activation_checkpointing": "full"})]
     added = [(2.0, {"activation_checkpointing": "selective"})]
@@ -131,6 +135,7 @@ def test_a_search_that_was_started_ahead_gives_the_same_layout_and_is_not_repeat
     assert fit.settings == expected.settings != {}
 
 
+@pytest.mark.slow
 def test_the_search_keeps_what_the_user_has_set():
     slow = {"workload.context": 512, "network.server_bandwidth": "50Gbit/s", "activation_checkpointing": "full"}
     scenario = build_scenario(slow)
@@ -138,6 +143,7 @@ def test_the_search_keeps_what_the_user_has_set():
     assert not search(scenario, ["mesh.sharding", "mesh.tensor"])[1].settings
 
 
+@pytest.mark.slow
 def test_the_printed_options_give_the_printed_plan():
     settings = SMALL | {"workload.context": 128, "accumulate": 4, "mesh.shards": 2}
     command = ["plan", "llama3.2-1b", *(f"--set={key}={value}" for key, value in settings.items())]
@@ -167,8 +173,8 @@ def test_the_output_says_why_a_layout_stays(settings, parts, capsys):
     assert [part for part in parts if part in printed] == parts
 
 
-@pytest.mark.sample(1)
-@pytest.mark.limit(7)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("family", FAMILIES, ids=lambda one: one.label)
 def test_slow_link_bytes_grow_neither_with_the_site_nor_with_accumulation(family):
     def estimate(gpus, layout):

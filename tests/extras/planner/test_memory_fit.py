@@ -52,6 +52,7 @@ def test_the_layout_fits_at_the_same_global_batch(gpus, settings, layout):
     assert format_options(layout) in second
 
 
+@pytest.mark.slow
 def test_the_shortfall_is_the_memory_that_would_suffice():
     fit = fit_memory(estimate({"compute.memory": "100MB"}), CACHE)
     assert fit.plan is None

@@ -26,6 +26,7 @@ def plan_sites(settings, sites=2, link="1Gbit/s,1ms", model="gpt2-124m"):
     return plan(scenario, CACHE)
 
 
+@pytest.mark.slow
 def test_a_chunked_loss_holds_one_chunk_of_the_logits_and_of_their_gradient():
     settings = WIDE_HEAD | {"workload.batch": 16, "compute.software": "fused"}
     whole, halves, quarters = (plan_sites(settings | {"compute.loss_chunks": count}) for count in (1, 2, 4))
@@ -35,6 +36,7 @@ def test_a_chunked_loss_holds_one_chunk_of_the_logits_and_of_their_gradient():
     assert whole.step_seconds == quarters.step_seconds
 
 
+@pytest.mark.slow
 def test_two_chunks_fuse_the_loss_of_software_that_does_not():
     settings = WIDE_HEAD | {"workload.batch": 16, "compute.software": "eager"}
     halves, quarters = (plan_sites(settings | {"compute.loss_chunks": count}) for count in (2, 4))
@@ -60,6 +62,7 @@ def test_dipaco_with_one_path_pays_for_the_same_copies_as_diloco():
     assert offloaded.step_seconds - on_device.step_seconds == pytest.approx(5 * size / 48e9 / 2, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_offloaded_outer_state_leaves_the_device_and_costs_its_copies():
     on_device = plan_sites(DILOCO)
     offloaded = plan_sites(DILOCO | {"schedule.offload": True})
@@ -72,6 +75,7 @@ def test_offloaded_outer_state_leaves_the_device_and_costs_its_copies():
     assert any("host memory" in note for note in list_memory_notes(offloaded))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "key", "value"),
     [
@@ -90,6 +94,7 @@ def test_the_search_takes_only_the_saving_that_is_needed_before_it_splits_a_repl
     assert any(note.startswith(f"{key}=") for note in list_memory_notes(estimate))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "is_offered"), [(1e9, True), (2, False)])
 def test_a_replica_is_split_across_sites_only_if_that_is_not_absurdly_slow(monkeypatch, limit, is_offered):
     monkeypatch.setattr(memory_fit, "MAX_SLOWDOWN", limit)
@@ -115,6 +120,7 @@ def test_frozen_weights_count_in_the_dtype_of_the_checkpoint(tmp_path, stored, s
     assert ("config.json" in notes) == (stored is None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule", [{"name": "sparseloco"}, {"name": "muloco"}, {"name": "streaming_diloco", "fragments": 2, "delay": 1}]
 )
@@ -129,6 +135,7 @@ def test_each_variant_of_diloco_can_offload_its_outer_state(schedule):
     assert offloaded.sent == on_device.sent
 
 
+@pytest.mark.slow
 def test_offloading_changes_the_time_of_a_run_but_not_its_parameters(tmp_path):
     def train(offload):
         schedule = {"name": "diloco", "every": 2, "offload": offload}

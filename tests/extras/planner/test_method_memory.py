@@ -37,7 +37,8 @@ def make_scenario(**method):
     return simdist.Scenario(workload=model, mesh={"replicas": REPLICAS}, **defaults | method)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.filterwarnings("ignore::UserWarning")  # some compressors were published with another optimizer
 @pytest.mark.parametrize("name", CATALOG)
 def test_state_and_largest_temporary_are_those_of_a_real_run(name, tmp_path, monkeypatch):
@@ -72,6 +73,7 @@ def test_a_momentum_of_zero_needs_no_state(name, momentum):
     assert held["optimizer_state"] == (held["parameters"] if momentum else 0)
 
 
+@pytest.mark.slow
 def test_an_update_of_your_own_may_need_its_momentum():
     class Difference(SGD):
         async def update(self, stack, x, grad, state, lr, worker):

@@ -58,7 +58,8 @@ def requests(tmp_path, monkeypatch):
     return names
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("model", "name"),
     [
@@ -100,6 +101,7 @@ def test_the_default_context_fits_the_model(config, context):
     assert resolve_sweep("other.json").base.workload.context == context
 
 
+@pytest.mark.slow
 def test_plans_share_one_trace_until_the_model_changes(monkeypatch):
     calls = []
     for module, name in ((workload_module, "ModuleTask"), (module_task, "module_footprints")):
@@ -145,6 +147,7 @@ def test_other_json_files_are_rejected(text):
         resolve_sweep("params.json")
 
 
+@pytest.mark.slow
 def test_code_in_the_folder_is_never_run():
     Path("mine/custom.py").write_text("open('ran', 'w').close()")
     auto_map = {"AutoConfig": "custom.Config", "AutoModelForCausalLM": "custom.Model"}

@@ -33,6 +33,7 @@ def replace(monkeypatch):
     return replace
 
 
+@pytest.mark.slow
 def test_a_toy_gets_the_model_and_its_gpus_but_keeps_its_mesh(replace):
     scenario, notices = replace(Scenario(**TOY))
     assert (scenario.name, scenario.workload) == ("gpt2-124m", presets.get("gpt2-124m").model)
@@ -42,6 +43,7 @@ def test_a_toy_gets_the_model_and_its_gpus_but_keeps_its_mesh(replace):
     assert notices == ["those of cpu-core", "--sites and --link"]
 
 
+@pytest.mark.slow
 def test_a_gpu_scenario_keeps_its_device_precision_and_overlap(replace):
     given = Scenario(**TOY | {"compute": {"device": "a100"}, "overlap": "none"})
     scenario, notices = replace(given, layout=SiteLayout(2, 4, "1Gbit/s"))
@@ -49,11 +51,13 @@ def test_a_gpu_scenario_keeps_its_device_precision_and_overlap(replace):
     assert (scenario.mesh.replicas, scenario.mesh.shards, notices) == (2, 4, [])
 
 
+@pytest.mark.slow
 def test_a_toy_keeps_the_settings_that_the_user_has_chosen(replace):
     scenario, _ = replace(Scenario(**TOY), MODEL | {"overlap.policy": "none", "precision.param_dtype": "float32"})
     assert (scenario.overlap.policy, scenario.computes_in) == ("none", "float32")
 
 
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("codec", ["int8", "fp32"])
 @pytest.mark.parametrize(
     ("source", "changes", "dtype"),

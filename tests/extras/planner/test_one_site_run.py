@@ -32,6 +32,7 @@ def distributed(tmp_path_factory):
     return run
 
 
+@pytest.mark.slow
 def test_the_reference_equals_a_run_on_one_site(distributed, tmp_path):
     alone = simdist.run(override(SCENARIO, {"mesh.replicas": 1, "workload.batch": 2}), tmp_path / "run", progress=False)
     np.testing.assert_allclose(alone.steps.train_loss, distributed.steps.train_loss, rtol=1e-9)
@@ -42,6 +43,7 @@ def test_the_reference_equals_a_run_on_one_site(distributed, tmp_path):
     assert time_to_loss(even.record.steps, comparison.target.loss) == pytest.approx(reference.seconds, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_the_first_screen_shows_the_reference_and_the_device(distributed):
     comparison = build_comparison([distributed.folder])
     assert "One site alone: 1 of the 2 workers" in state_conclusion(comparison)
@@ -68,6 +70,7 @@ def test_methods_that_depend_on_the_replicas_are_not_exact(changes):
     assert not is_exact(override(SCENARIO, changes))
 
 
+@pytest.mark.slow
 def test_a_compressor_that_cannot_be_loaded_is_not_missed_on_one_site(tmp_path):
     source = tmp_path / "mine.py"
     source.write_text("from simdist._src.worker.codecs.casts import BFloat16\nclass Mine(BFloat16): pass\n")
@@ -78,6 +81,8 @@ def test_a_compressor_that_cannot_be_loaded_is_not_missed_on_one_site(tmp_path):
     assert build_comparison([run.folder]).one_site.workers == 1
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("changes", [{"wire.grads": "int8"}, {"schedule": {"name": "muloco", "every": 3}}], ids=str)
 def test_an_inexact_method_has_its_own_losses_at_the_times_of_one_site(changes, tmp_path):
     scenario = override(SCENARIO, changes)
@@ -100,6 +105,7 @@ def test_optimizers_claim_exactness_only_where_the_shared_suite_confirms_it():
     assert [case.id for case in CASES if case.rule.averages_exactly and case.replicated is None] == []
 
 
+@pytest.mark.slow
 def test_a_run_that_does_not_fit_one_site_is_rejected():
     settings = {"workload.depth": 1, "workload.batch": 64}
     [large] = build_plan_scenarios("llama3-8b", settings, {}, SiteLayout(2, 1, "1Gbit/s")).values()
@@ -108,6 +114,7 @@ def test_a_run_that_does_not_fit_one_site_is_rejected():
             record_one_site(scenario).simulate()
 
 
+@pytest.mark.slow
 def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distributed):
     reached, missed = build_comparison([distributed.folder]), build_comparison([distributed.folder], 1e-3)
     [easier] = missed.vary_target([reached.target.loss])
@@ -117,6 +124,7 @@ def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distribu
     assert ["One site" in " ".join(one.target_cautions) for one in (missed, easier)] == [True, False]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "stages", "site"), [(1, 2, 1), (2, 2, 1), (1, 4, 2)])
 def test_a_pipeline_across_sites_equals_a_run_without_stages_on_one(tmp_path, replicas, stages, site):

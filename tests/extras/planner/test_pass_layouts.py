@@ -83,6 +83,7 @@ def test_a_layout_rules_out_those_with_more_work():
         assert (plain.sends_no_more(other), other.sends_no_more(plain)) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("headroom", "batch"), [(1.1, 4), (1.2, 8)])
 def test_a_faster_layout_needs_sixteen_percent_of_spare_memory(headroom, batch):
     cache = SimulatorCache()
@@ -92,6 +93,7 @@ def test_a_faster_layout_needs_sixteen_percent_of_spare_memory(headroom, batch):
     assert fit.settings["workload.batch"] == batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("matmul", [None, "fp8"])
 def test_the_bound_of_a_step_is_the_time_of_its_passes_in_their_dtype(matmul):
     settings = {"workload.width": 4096, "workload.context": 4096, "precision.param_dtype": "bfloat16"}
@@ -102,6 +104,7 @@ def test_the_bound_of_a_step_is_the_time_of_its_passes_in_their_dtype(matmul):
     assert bound_step_seconds(scenario, job, "none") == pytest.approx(busy["forward"] + busy["backward"])
 
 
+@pytest.mark.slow
 def test_a_plan_outside_lockstep_is_limited_by_the_product_of_its_sizes():
     sizes = {"mesh.replicas": 64, "steps": 128, "accumulate": 33, "schedule": "gossip"}
     with pytest.raises(InputError, match=r"270,?336"):

@@ -102,6 +102,7 @@ def test_layouts_that_do_not_fit_are_ordered_by_their_overrun():
     }
 
 
+@pytest.mark.slow
 def test_the_first_stage_keeps_one_micro_batch_for_each_stage():
     def measure(stages):
         model = {"name": "decoder", "width": 512, "depth": 2 * stages, "heads": 2, "hidden": 512, "vocabulary": 256}

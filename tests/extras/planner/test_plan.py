@@ -109,14 +109,14 @@ def same_as_run(scenario: Scenario, folder: Path) -> None:
         assert planned[part] == rows, part
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_plan_matches_the_ledger_and_times_of_the_run(case: str, tmp_path: Path) -> None:
     same_as_run(base(**CASES[case]), tmp_path)
 
 
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["quickstart", "custom_model", "wan_regions"])
 def test_plan_matches_the_run_for_scenario_files(file: str, tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def matrices() -> dict[tuple[int, int], int]:
     return found
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [256, 64, 8])
 def test_dion_bytes_match_the_closed_form(shards: int) -> None:
     """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms."""
@@ -165,6 +165,7 @@ def test_muon_bytes_match_the_closed_form(form: str, shards: int, share: float) 
     assert planned.sent["optimizer", "shards"] == expected
 
 
+@pytest.mark.slow
 def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     """Dion sends 2 ring(R) (m + n) r b / F instead of 2 ring(R) m n b / F."""
     changes = {"mesh.replicas": 4, "overlap.policy": "none"}
@@ -178,6 +179,7 @@ def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     assert saved == gradients * two_rings * 4
 
 
+@pytest.mark.slow
 def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
     planned = at_8b(8)
     root = 2 * 128256 * 4096 + 4096
@@ -191,7 +193,6 @@ def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
 
 @pytest.mark.external
 @pytest.mark.slow
-@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("share", "how"),
     [
@@ -244,6 +245,7 @@ def test_ef21_muon_plan_distinguishes_the_dense_first_step() -> None:
     assert ops[0] != ops[1] == ops[2]
 
 
+@pytest.mark.slow
 def test_phases_add_up_to_the_step() -> None:
     planned = plan(base(**{"mesh.shards": 4, "optimizer": OrthDion(lr=0.1, rank=2)}))
     assert sum(planned.phases.values()) == pytest.approx(planned.step_seconds, rel=1e-12)
@@ -254,7 +256,7 @@ def test_phases_add_up_to_the_step() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(("replicas", "shards"), [(32, 128), (1, 4096)])
 def test_405_billion_parameters_on_4096_workers_are_planned_in_4_gigabytes(replicas: int, shards: int) -> None:
     """Muon's all-to-all among 4,096 is 17 million messages at once."""

@@ -34,6 +34,7 @@ def build_scenario(settings):
     return scenario
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("tied", [True, False])
 def test_verbose_output_states_the_touched_rows_that_it_assumes(tied, monkeypatch, tmp_path, capsys):
@@ -69,8 +70,8 @@ def test_muon_sends_the_bytes_of_adamw_between_sites(monkeypatch, shards):
     assert rows["Muon"].plan.bottleneck_bytes_per_step == rows["AdamW"].plan.bottleneck_bytes_per_step
 
 
-@pytest.mark.sample(2)
-@pytest.mark.exhaustive(keep=["settings[13678]-"])
+@pytest.mark.slow
+@pytest.mark.cover(1, ids=["settings[13678]-"])
 @pytest.mark.parametrize(
     ("settings", "workers"),
     [
@@ -100,18 +101,21 @@ def test_the_strongest_site_trains_the_same_batch_without_slow_links(settings, w
     assert ranked.one_site.break_even_token_factor == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", [{"topology": "sites", "site_size": 4}, {"topology": "tree", "arity": 2}])
 def test_a_cluster_without_separate_sites_has_no_break_even(network):
     ranked = ranking.rank_methods(build_scenario({"network": network}))
     assert [method.break_even_token_factor for method in ranked.methods] == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("given", "codec"), [([], "bf16"), (["wire.grads"], "fp32")])
 def test_all_rows_send_one_precision(given, codec):
     ranked = ranking.rank_methods(build_scenario({}), given=given)
     assert {method.plan.scenario.codecs["grads"] for method in ranked.methods} == {codec}
 
 
+@pytest.mark.slow
 def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
     plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
     settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
@@ -151,6 +155,7 @@ def test_a_method_that_alone_fits_one_site_is_named_first(tmp_path, capsys):
     assert "As configured on one site" in capsys.readouterr().out.splitlines()[0]
 
 
+@pytest.mark.slow
 def test_a_compressed_method_does_not_quote_the_uncompressed_loss():
     settings = {"optimizer": "muon", "compression.replicas": {"name": "powersgd", "rank": 1}}
     assert [method.published for method in ranking.rank_methods(build_scenario(settings)).methods] == [None] * 3

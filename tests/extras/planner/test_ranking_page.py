@@ -40,6 +40,7 @@ def compare(monkeypatch, tmp_path):
     return lambda: plan_compare.compare_command({"model": build("1Gbit/s,300us")}, 2e9, None, tmp_path / "out", None)
 
 
+@pytest.mark.slow
 def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
     result = compare()
     text = (tmp_path / "out" / "ranking.html").read_text()
@@ -58,6 +59,7 @@ def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
         assert row["seconds"][bandwidth] == pytest.approx(seconds, rel=ranking.CURVE_TOLERANCE)
 
 
+@pytest.mark.slow
 def test_the_answer_and_the_table_precede_every_curve_and_bottleneck(compare, monkeypatch, capsys):
     class AnalysisStartedError(Exception):
         pass
@@ -73,7 +75,7 @@ def test_the_answer_and_the_table_precede_every_curve_and_bottleneck(compare, mo
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["375"])
+@pytest.mark.cover(ids=["375"])
 @pytest.mark.parametrize("width", [1280, 375])
 def test_the_slider_reorders_the_ranking(compare, tmp_path, page, width):
     compare()
@@ -88,6 +90,7 @@ def test_the_slider_reorders_the_ranking(compare, tmp_path, page, width):
     assert page.evaluate("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("link", "is_practical"), [("100Gbit/s,0.1ms", True), ("1Mbit/s,0.1ms", False)])
 def test_a_winner_whose_gpus_mostly_wait_is_called_impractical(monkeypatch, link, is_practical):
     keep_families(monkeypatch)

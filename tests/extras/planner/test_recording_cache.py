@@ -46,6 +46,7 @@ def forbid_dry_runs(monkeypatch):
         monkeypatch.setattr(dry_runs, name, lambda *_: pytest.fail("the dry run was repeated"))
 
 
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(
     "settings", [*LAYOUTS, *(pytest.param(build_method(one, 768), marks=pytest.mark.slow) for one in FAMILIES)]
 )
@@ -87,6 +88,7 @@ def test_inputs_that_cannot_be_hashed_have_no_key(tmp_path):
     assert cache_entries.build_key({"corpus": [f"file:{tmp_path}"]}) is None
 
 
+@pytest.mark.slow
 def test_every_other_input_has_its_own_entry(folder, monkeypatch):
     changes = [{}, {"workload.batch": 2}, {"wire.grads": "bf16"}, {"compute.device": "a100"}]
     for change in changes:
@@ -105,6 +107,7 @@ def replace_key(content):
     return gzip.compress(json.dumps({**data, "key": "other", "held": [{"parameters": 1.0}]}).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -139,6 +142,7 @@ def test_a_users_codec_is_never_cached(folder, tmp_path):
         assert recording_cache.find_recording_key(BASE.model_copy(update={"schedule": OwnSchedule()})) is None
 
 
+@pytest.mark.slow
 def test_a_dry_run_that_warns_does_so_every_time(folder, monkeypatch):
     original = dry_runs.estimate_uniform_steps
 
@@ -154,11 +158,13 @@ def test_a_dry_run_that_warns_does_so_every_time(folder, monkeypatch):
         plan_cached(BASE)
 
 
+@pytest.mark.slow
 def test_an_unwritable_cache_only_costs_time(folder):
     folder.parent.write_text("a file in place of the folder")
     assert plan_cached(BASE).step_seconds == plan(BASE).step_seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "is_used"), [("0", False), ("", True)])
 def test_the_command_uses_the_cache_unless_it_is_turned_off(folder, monkeypatch, setting, is_used):
     monkeypatch.setenv("SIMDIST_PLAN_CACHE", setting)

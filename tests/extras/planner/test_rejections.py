@@ -22,6 +22,7 @@ def test_each_reason_keeps_its_first_layout():
         raise ProgramError("a fault")
 
 
+@pytest.mark.slow
 def test_a_model_that_does_not_fit_names_the_stages_that_it_cannot_have():
     workload = {"name": "decoder", "width": 16, "depth": 1, "heads": 2, "hidden": 32, "vocabulary": 256, "batch": 1}
     scenario = Scenario(

@@ -101,6 +101,7 @@ def test_shards_across_sites_become_replicas(list_tried):
     assert first == {"mesh.replicas": 2, "mesh.shards": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fitted", "seconds", "fits", "speedup"),
     [(True, 8.0, True, 3.0), (True, 8.0, False, None), (False, 8.0, False, 3.0), (True, 23.0, True, None)],

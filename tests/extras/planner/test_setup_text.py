@@ -14,6 +14,7 @@ def build(settings, *sites):
     return scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "sites", "expected"),
     [

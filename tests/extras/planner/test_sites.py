@@ -20,6 +20,7 @@ def build(layout, settings=None):
     return scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "settings", "mesh"),
     [
@@ -68,6 +69,7 @@ def test_the_splits_of_a_scenario_count_toward_the_gpus(axis):
     assert (scenario.workers, getattr(scenario.mesh, axis)) == (8, 2)
 
 
+@pytest.mark.slow
 def test_adamw_across_two_sites_takes_the_closed_form():
     plan = simdist.plan("llama3.2-1b", sites=2, gpus_per_site=8, link="1Gbit/s,30ms")
     # Each site sends every fp32 gradient once, starting within the backward pass, and waits for one latency.
@@ -76,7 +78,7 @@ def test_adamw_across_two_sites_takes_the_closed_form():
     assert plan.count_days(20e9) == pytest.approx(20e9 / (16 * 8192) * plan.step_seconds / 86400)
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "settings", "limit", "largest", "key"),
@@ -111,6 +113,7 @@ def test_bottleneck_and_remedy(link, settings, limit, largest, key):
     assert changed.count_days(1e9) == pytest.approx(plan.count_days(1e9) / remedy.speedup)
 
 
+@pytest.mark.slow
 def test_a_tensor_parallel_group_counts_its_tokens_once():
     plan = simdist.plan("llama3.2-1b", TWO_BLOCKS | {"mesh.tensor": 4}, link="1Gbit/s")
     assert plan.global_batch == 4 * 8192
@@ -121,17 +124,20 @@ def test_a_federated_server_trains_on_no_tokens():
     assert simdist.plan("llama3.2-1b", TWO_BLOCKS | settings).global_batch == 2 * 8192
 
 
+@pytest.mark.slow
 def test_sites_of_another_gpu_have_its_servers():
     scenario = build(SiteLayout(link="1Gbit/s"), {"compute.device": "a100"})
     assert (scenario.network.server_bandwidth, build_collectives(scenario).gpu) == (1920e9, "a100")
 
 
+@pytest.mark.slow
 def test_a_slow_link_within_a_server_is_named():
     plan = simdist.plan("gpt2-124m", TWO_BLOCKS | {"network.server_bandwidth": "1Gbit/s"}, link="400Gbit/s,1us")
     assert (plan.bottleneck.limit, plan.bottleneck.link) == ("bandwidth", "server_bandwidth")
     assert {part.axis for part in plan.bottleneck.traffic} == {"shards"}
 
 
+@pytest.mark.slow
 def test_a_window_near_the_link_rate_does_not_make_latency_the_bottleneck():
     plan = simdist.plan("gpt2-124m", TWO_BLOCKS, gpus_per_site=2, link="1Gbit/s,30ms")
     assert 32 * plan.parameters / 1e9 > 0.8 * plan.step_seconds

@@ -61,8 +61,7 @@ def check_against_run(scenario, folder, has_equal_times=True):
     return startup["steps"], estimate.steps
 
 
-@pytest.mark.sample(1)
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name not in IRREGULAR])
 def test_every_schedule_has_the_bytes_of_a_run(name, tmp_path):
     # Workers that are not in lockstep begin a period at different times.
@@ -71,7 +70,7 @@ def test_every_schedule_has_the_bytes_of_a_run(name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -83,7 +82,8 @@ def test_every_optimizer_and_compressor_has_the_bytes_and_time_of_a_run(changes,
     check_against_run(configure("every_step", mesh={"replicas": 8, "shards": 1}, **changes), tmp_path)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("name", "changes", "startup", "period"),
     [
@@ -161,6 +161,8 @@ def count_mean_bytes(dense_fraction):
     return MODEL - 2 * MATRIX + 2 * (dense_fraction * MATRIX + (1 - dense_fraction) * 16)
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("is_declared", [True, False])
 @pytest.mark.parametrize(("every", "position", "start"), [(20, 0, 0), (7, 3, 0), (1, 0, 12), (1, 0, 1)])
 def test_a_users_class_is_planned_over_its_pattern(is_declared, every, position, start):
@@ -171,6 +173,7 @@ def test_a_users_class_is_planned_over_its_pattern(is_declared, every, position,
     assert any("Refreshing" in note for note in estimate.notes) != is_declared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("every", "start"), [(1, 3000), (3000, 0)])
 def test_thousands_of_steps_are_planned_from_a_few(every, start):
     estimate = plan_refreshing(every=every, start=start)
@@ -195,6 +198,7 @@ def test_memory_covers_the_start_up():
     assert plan_default(scenario).memory.reserved() >= plan(override(scenario, {"steps": 1})).memory.reserved()
 
 
+@pytest.mark.slow
 def test_a_subclass_that_changes_nothing_has_the_same_plan():
     class Copy(SGD):
         pass

@@ -53,6 +53,7 @@ class NumberedProgram(LateGossipProgram):
         return f"round {number}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
     [
@@ -109,6 +110,7 @@ def count_lore_bytes(dense_share):
     return BIAS + 2 * (dense_share * MATRIX + (1 - dense_share) * 2 * BIAS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lockstep", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_compressor_may_read_the_step(lockstep):
     scenario = configure_pair(compression={"replicas": GreedyLore(every=5, warmup=7)}, engine={"lockstep": lockstep})
@@ -116,7 +118,7 @@ def test_a_compressor_may_read_the_step(lockstep):
     assert sum(plan(override(scenario, {"steps": 20})).sent.values()) == pytest.approx(count_lore_bytes(10 / 20))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"every": 777}, {"every": 4, "warmup": 1000}])
 def test_a_change_beyond_the_traced_steps_needs_a_declaration(settings):
     with pytest.raises(InputError, match=r"GreedyLore.*step_pattern"):
@@ -137,11 +139,13 @@ class MidwayProgram(OuterLoopProgram):
         return await super().synchronize(worker, state, step)
 
 
+@pytest.mark.slow
 def test_a_subclass_does_not_inherit_which_steps_are_alike():
     scenario = configure_pair(schedule=Midway(every=8), steps=16)
     assert sum(plan_default(scenario).sent.values()) == sum(plan(scenario).sent.values()) == 2 * MODEL / 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "is_assumed"), [("active", True), ("pad_to_cap", False)])
 def test_a_plan_states_the_rank_that_it_assumes(form, is_assumed):
     estimate = plan_default(configure_pair(optimizer={"name": "ada_orth_dion", "lr": 0.01, "wire_form": form}))
@@ -162,6 +166,7 @@ def test_an_adaptive_rank_leaves_no_winner_at_real_size(form, has_winner, tmp_pa
     assert ("ada_orth_dion" in comparison.conclusion) != has_winner
 
 
+@pytest.mark.slow
 def test_times_that_never_repeat_give_their_mean_and_a_note(monkeypatch):
     monkeypatch.setattr(mean_period, "find_steady_state", partial(find_steady_state, tolerance=-1.0))
     monkeypatch.setattr(EventSteps, "estimate_work", lambda self, workers: WORK_BUDGET)
@@ -201,6 +206,7 @@ def test_a_run_that_ends_repeats_only_whole_windows():
     assert state.seconds == pytest.approx(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AdamW", "SGD", "Adagrad"])
 def test_a_fused_torch_optimizer_is_planned_as_it_runs(name, tmp_path):
     scenario = configure_pair(1e12, optimizer={"name": f"torch.optim:{name}", "lr": 0.01, "fused": True}, steps=2)

@@ -26,6 +26,7 @@ def test_a_single_worker_has_only_the_compute_margins() -> None:
     assert estimate.to_dict()["step_seconds_range"] == list(estimate.step_range)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "diloco", "gossip"])
 def test_a_bandwidth_bound_step_is_no_faster_than_its_link_allows(schedule: str) -> None:
     estimate = plan_teacher(
@@ -37,6 +38,7 @@ def test_a_bandwidth_bound_step_is_no_faster_than_its_link_allows(schedule: str)
     assert estimate.step_range == pytest.approx((step, step * (1 + HIGH.communication)), rel=1e-3)
 
 
+@pytest.mark.slow
 def test_hidden_communication_raises_the_high_estimate() -> None:
     network = {"topology": "star", "bandwidth": "1Gbit/s"}
     estimate = plan_teacher(mesh={"replicas": 1, "shards": 2}, network=network, overlap={"policy": "fsdp"})
@@ -69,6 +71,7 @@ def test_the_range_scales_compute_and_adds_a_share_of_all_communication(estimate
     assert estimate_step_range(build_estimate(**estimate)) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "ties"), [(2 * 11.9, True), (2 * 12.0, False)])
 def test_a_tie_allows_for_slower_transfers_and_half_of_the_optimizers_time(step, ties):
     # The leader may take 10 + 0.28 * 5 + 0.25 seconds, and the other method 0.3 seconds less per equal batch.
@@ -76,6 +79,7 @@ def test_a_tie_allows_for_slower_transfers_and_half_of_the_optimizers_time(step,
     assert could_tie(leader, build_estimate(step, 10, optimizer=1.2, batch=2)) == ties
 
 
+@pytest.mark.slow
 def test_without_stages_only_the_compute_time_is_critical() -> None:
     estimate = plan_teacher(mesh={"replicas": 2, "shards": 1}, compute={"mfu": 0.4, "speeds": {1: 0.25}})
     assert count_critical_seconds(estimate) == estimate.split["compute_seconds"] > sum(estimate.busy.values())

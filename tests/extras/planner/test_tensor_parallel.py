@@ -83,6 +83,7 @@ def test_bytes_equal_the_closed_form(sequence_parallel, checkpointing, recompute
     assert planned.split["exposed_comm_seconds"] == pytest.approx(sum(expected.values()) / 1e6)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     ("replicas", "shards", "tensor", "fraction", "recorded"),
@@ -144,6 +145,7 @@ def test_overlap_hides_data_parallel_but_not_tensor_parallel_traffic(policy, sha
     assert serial.bottleneck_bytes_per_step == crossing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sequence_parallel", [True, False])
 def test_stages_share_the_collectives_and_send_their_part_of_the_stream(sequence_parallel):
     settings = {f"workload__{key}": value for key, value in GPT2.items()}
@@ -154,6 +156,7 @@ def test_stages_share_the_collectives_and_send_their_part_of_the_stream(sequence
     assert 2 * staged.sent["activations", ""] == 2 * STREAM / (2 if sequence_parallel else 1)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -199,6 +202,7 @@ def test_training_is_rejected_before_it_starts(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_a_compressor_that_sees_only_slices_gets_a_note():
     notes = make_plan(2, mesh__replicas=2, compression__replicas={"name": "powersgd", "matrices": "shard"}).notes
     assert any(note.startswith("compression.replicas: each of the 2 ") for note in notes)

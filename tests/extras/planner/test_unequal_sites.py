@@ -45,6 +45,7 @@ def build_first_period(cluster, settings):
     return override(scenario, {"steps": scenario.steps})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "settings", "mesh", "examples"),
     [
@@ -63,6 +64,7 @@ def test_the_batch_is_split_by_speed_in_whole_examples(cluster, settings, mesh, 
     assert [most * group.batch_share for group in scenario.compute.groups] == pytest.approx(examples)
 
 
+@pytest.mark.slow
 def test_listed_equal_sites_are_plain_equal_sites():
     plain = build(None, {"compute.device": "a100"}).to_dict()
     assert build(["8xa100", "8xa100"]).to_dict() == build(["8xa100"], sites=2).to_dict() == plain
@@ -105,7 +107,7 @@ def test_training_rejects_worker_groups():
         simdist.run(build(["h100", "a100"]), progress=False)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow", "settings", "own"),
     [
@@ -153,6 +155,7 @@ def test_timing_shortcuts_equal_the_simulation_of_every_message(settings, monkey
     assert times == simulate(exact=False)
 
 
+@pytest.mark.slow
 def test_drifting_replicas_simulate_each_kind_of_step_once(monkeypatch):
     scenario = build(["2xh100"], {"schedule.name": "diloco", "compute.speeds": {2: 0.3, 3: 0.3}}, sites=2)
     calls, simulate = [], StepSimulator._compute_timing
@@ -162,6 +165,7 @@ def test_drifting_replicas_simulate_each_kind_of_step_once(monkeypatch):
     assert sum(planned.phases.values()) == pytest.approx(planned.step_seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("links", "words"),
     [

@@ -36,8 +36,8 @@ def check_extension(scenario):
     return repetition
 
 
-@pytest.mark.sample(1)
-@pytest.mark.exhaustive(keep=["^gossip", "streaming", "async", "qsr", "local_sgd", "fedavg", "des_loc"])
+@pytest.mark.slow
+@pytest.mark.cover(1, ids=["^gossip", "streaming", "async", "qsr", "local_sgd", "fedavg", "des_loc"])
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name != "fedzip"])
 def test_every_schedule_extends_exactly(name):
     repetition = check_extension(configure(name, steps=32))
@@ -46,7 +46,7 @@ def test_every_schedule_extends_exactly(name):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -58,7 +58,8 @@ def test_every_optimizer_and_compressor_extends_exactly(changes):
     check_extension(configure("every_step", steps=16, mesh={"replicas": 8, "shards": 1}, **changes))
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -77,6 +78,7 @@ def test_late_changes_and_long_periods_extend_exactly(name, changes):
     assert check_extension(configure(name, steps=35, **changes)).added_steps
 
 
+@pytest.mark.slow
 def test_a_link_that_slows_down_late_is_simulated_throughout(tmp_path):
     (trace := tmp_path / "trace.csv").write_text("seconds,bandwidth\n0,100Mbit/s\n0.02,1Mbit/s\n")
     scenario = configure(
@@ -99,6 +101,7 @@ class RareBarrier(SGD):
         return x - lr * grad, state + 1
 
 
+@pytest.mark.slow
 def test_an_undeclared_period_is_sampled_and_reported():
     (extended, _), (plain, _) = (
         extend(configure("every_step", steps=8000, mesh=PAIR, optimizer=rule(lr=0.1))) for rule in (RareBarrier, SGD)

@@ -12,7 +12,7 @@ OF_RANK_0 = {"file of rank 0", "full", "broadcast"}
 DISTRIBUTED_FILES = {"converted", "full, consolidated"}
 
 
-@pytest.fixture(scope="module", params=["quick", *(pytest.param(x, marks=pytest.mark.exhaustive) for x in RECIPES)])
+@pytest.fixture(scope="module", params=["quick", *(pytest.param(x, marks=pytest.mark.cover(0)) for x in RECIPES)])
 def ranks(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("checkpoints")
     run_torchrun(4, checkpoint_checks.__file__, folder, request.param)
@@ -38,6 +38,7 @@ def list_working_routes(recipe, move):
     return routes - DISTRIBUTED_FILES if recipe == "powersgd" else routes
 
 
+@pytest.mark.slow
 def test_every_route_resumes_or_raises(ranks):
     assert ranks[0]
     for (recipe, move), (expected, found) in ranks[0].items():

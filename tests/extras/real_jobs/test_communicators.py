@@ -54,6 +54,7 @@ def build_step(scenario, mesh):
     return take_step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "added"),
     [
@@ -103,6 +104,7 @@ def test_an_exchange_waits_for_the_previous_one_on_its_group(mesh, monkeypatch):
     assert list(map(groups.index, groups)) == [0, 1, 0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sharded", "count", "expected"),
     [((), 4, [3, 2, 2, 1, 1, 0, 0]), ((), 16, [12, 10, 8, 6, 4, 2, 0]), ((1, 5), 3, [2, 1, 2, 2, 2, 0, 2])],

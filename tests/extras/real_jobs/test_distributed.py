@@ -148,7 +148,7 @@ def test_a_launch_runs_buckets_without_threads_and_with_the_same_losses(tmp_path
     assert runs[1].steps.train_loss.tolist() == pytest.approx(runs[0].steps.train_loss.tolist(), rel=1e-6)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_placeholders_are_not_taken_for_averaged_gradients(tmp_path, capfd):
     simdist.launch(example.__file__, ["--steps", "2"], workers=2, out=tmp_path, settings={"launch.shapes_only": True})
     printed = capfd.readouterr()

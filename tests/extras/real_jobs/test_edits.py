@@ -87,6 +87,7 @@ EDITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize("edit", EDITS)
 def test_edit_has_the_same_effect_as_in_torch_adamw(edit):
@@ -102,6 +103,7 @@ def test_edit_has_the_same_effect_as_in_torch_adamw(edit):
     assert_train_alike(ours, run(lambda groups: torch.optim.AdamW(groups, 0.01, (0.9, 0.95), weight_decay=0)), 1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x)), save_and_load])
 def test_copy_trains_like_the_original_and_follows_edits(duplicate):
     original = make_pair()
@@ -112,8 +114,8 @@ def test_copy_trains_like_the_original_and_follows_edits(duplicate):
     assert_train_alike(*pairs)
 
 
-@pytest.mark.limit(12)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("case", [case for case in CASES if not case.rule.has_modes], ids=lambda case: case.id)
 def test_every_rule_can_be_copied_and_reset(case):
     model, optimizer = make_pair(0, case.rule)
@@ -135,6 +137,7 @@ def test_change_before_the_first_step_equals_a_new_optimizer(edit):
     assert optimizer.state.keys() == set(model.parameters())
 
 
+@pytest.mark.slow
 def test_state_follows_the_dtype_of_the_model():
     model, optimizer = make_pair()
     result = train(model.float(), optimizer, [1], [0])
@@ -153,6 +156,7 @@ def test_new_rank_or_side_applies_and_keeps_the_residual(rank, side):
     assert torch.linalg.svdvals(weight.detach() - before).tolist() == pytest.approx([0.05] * rank + [0] * (9 - rank))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", [set_keys(rank=3), EDITS["delete entry"], EDITS["assign step"], EDITS["one cycle"]])
 def test_resume_after_an_edit_is_exact(edit):
     model, optimizer = make_pair()
@@ -164,6 +168,7 @@ def test_resume_after_an_edit_is_exact(edit):
     torch.testing.assert_close(resumed.state_dict()["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_step_counts_and_extra_keys_belong_to_one_parameter():
     model, optimizer = make_pair()
     optimizer.state[model.hidden.weight]["step"].zero_()
@@ -184,6 +189,7 @@ def test_edit_creates_the_state_that_it_needs(rule, keys, field):
     assert optimizer.state[model.hidden.weight][field].count_nonzero() == 81
 
 
+@pytest.mark.slow
 def test_steps_under_a_momentum_schedule_reuse_the_stacks():
     model, optimizer = make_pair(rule=rules.Muon(lr=0.1))
     scheduler, stacks = OneCycleLR(optimizer, 0.1, total_steps=10), optimizer._cache.stacks
@@ -229,6 +235,7 @@ def test_edit_that_cannot_apply_is_named_before_any_update(edit, named):
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "named"),
     [
@@ -248,6 +255,7 @@ def test_edit_without_effect_warns_once(edit, named):
     assert len(caught) == 1
 
 
+@pytest.mark.slow
 def test_momentum_of_all_groups_is_the_first_beta_of_adamw_and_leaves_orth_dion_alone():
     edited, expected = make_pair(), make_pair()
     for group in edited[1].param_groups:
@@ -258,6 +266,7 @@ def test_momentum_of_all_groups_is_the_first_beta_of_adamw_and_leaves_orth_dion_
     assert_train_alike(edited, expected)
 
 
+@pytest.mark.slow
 def test_rejected_changes_lose_no_state():
     model, optimizer = make_pair()
     with pytest.raises(InputError, match="rank 2"):

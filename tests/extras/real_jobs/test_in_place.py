@@ -31,6 +31,7 @@ class StackedOrthDion(rules.OrthDion):
         return await super().update(*arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 def test_updates_equal_those_of_a_subclass_that_steps_on_copies(options):
     results = []
@@ -42,6 +43,7 @@ def test_updates_equal_those_of_a_subclass_that_steps_on_copies(options):
     torch.testing.assert_close(*results, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_step_overwrites_its_state_but_neither_gradients_nor_a_state_dict():
     model = Net()
     optimizer = OrthDion(model, **SETTINGS)

@@ -30,6 +30,8 @@ def compare_with_scenario(found, scenario, folder):
     assert found["unfused"] == 0
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("replicas", [2, 3])
 @pytest.mark.parametrize("name", METHODS)
 def test_updates_bytes_and_longest_chain_are_the_scenarios(ranks, name, replicas, tmp_path):
@@ -37,7 +39,7 @@ def test_updates_bytes_and_longest_chain_are_the_scenarios(ranks, name, replicas
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.filterwarnings("ignore::UserWarning")  # some compressors were published with another optimizer
 def test_the_whole_catalog_sends_its_scenarios_messages(tmp_path):
     catalog = list_catalog()
@@ -46,6 +48,7 @@ def test_the_whole_catalog_sends_its_scenarios_messages(tmp_path):
         compare_with_scenario(found, make_scenario(catalog[name], replicas), tmp_path / f"{name} {replicas}")
 
 
+@pytest.mark.slow
 def test_the_model_is_the_mean_in_the_context_and_after_the_last_step(ranks):
     mean = torch.stack([found["own"] for found in ranks]).mean(0)
     for rank, found in enumerate(ranks):
@@ -56,31 +59,37 @@ def test_the_model_is_the_mean_in_the_context_and_after_the_last_step(ranks):
         assert "average_replicas" in found["step in context"]
 
 
+@pytest.mark.slow
 def test_a_wrapper_like_fabrics_saves_each_replicas_weights(ranks):
     for found in ranks:
         assert found["resumed from wrapper"].equal(found["own"])
         assert found["bytes of wrapper"]["replicas"] > 0
 
 
+@pytest.mark.slow
 def test_an_overflow_before_the_first_update_does_not_advance_the_schedule(ranks):
     assert [found["schedule after overflow"] for found in ranks] == [[0, 1]] * 3
 
 
+@pytest.mark.slow
 def test_saving_warns_only_while_the_replicas_differ(ranks):
     assert ranks[0]["warned"] == [True, False, True, False, False]
 
 
+@pytest.mark.slow
 def test_ddp_is_silent_in_local_steps_until_another_optimizer_takes_over(ranks):
     assert [found["local collectives"] for found in ranks] == [[], [], []]
     assert ranks[0]["after handover"].equal(ranks[2]["after handover"])
 
 
+@pytest.mark.slow
 def test_a_state_is_gathered_in_pieces_and_without_equal_weights(ranks):
     assert ranks[0]["largest buffer"] < ranks[0]["own"].nbytes
     keys = ranks[0]["of three"]["state"][0]
     assert [key for key in keys if key.endswith("@replica2")] == ["mean@replica2", "square@replica2", "step@replica2"]
 
 
+@pytest.mark.slow
 def test_the_number_of_replicas_changes_at_the_end_of_a_round(ranks):
     assert "3 replicas" in ranks[1]["fewer within a round"]
     for rank, found in enumerate(ranks):

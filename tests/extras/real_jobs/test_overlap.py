@@ -16,7 +16,7 @@ from tests.extras.real_jobs.torchrun import run_torchrun
 EXCHANGES = {"orth_dion": 2, "recipe": 2, "adamw": 1, "powersgd": 2}
 
 
-@pytest.fixture(scope="module", params=["quick", pytest.param("all", marks=[pytest.mark.slow, pytest.mark.exhaustive])])
+@pytest.fixture(scope="module", params=["quick", pytest.param("all", marks=[pytest.mark.slow, pytest.mark.cover(0)])])
 def ranks(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("ranks")
     run_torchrun(4, overlap_checks.__file__, folder, request.param)
@@ -40,6 +40,7 @@ def is_overlapped(found, step=-1):
     return len(own) == 1 and own[0] < 100 < sum_bytes(found["calls"][step])
 
 
+@pytest.mark.slow
 def test_updates_do_not_depend_on_the_schedule(ranks):
     for found in ranks:
         for (*run, buckets), result in found.items():
@@ -47,6 +48,7 @@ def test_updates_do_not_depend_on_the_schedule(ranks):
             torch.testing.assert_close(result["params"], expected, rtol=0, atol=1e-9, msg=f"{run}, {buckets} buckets")
 
 
+@pytest.mark.slow
 def test_a_bucket_has_one_collective_for_each_dependent_message(ranks):
     for (method, _, (replicas, _), buckets), found in select(ranks[0], ["plain"], [1, BUCKETS]):
         groups = [group for group, _ in found["calls"][-1]]
@@ -57,12 +59,14 @@ def test_a_bucket_has_one_collective_for_each_dependent_message(ranks):
             assert max(counts.values()) == EXCHANGES[method] * buckets / len(counts)
 
 
+@pytest.mark.slow
 def test_replicas_issue_their_collectives_in_one_order(ranks):
     for key, found in ranks[0].items():
         orders = [[[group for group, _ in step] for step in one["calls"]] for one in (found, ranks[2][key])]
         assert orders[0] == orders[1], key
 
 
+@pytest.mark.slow
 def test_replicas_send_the_closed_form_although_the_matrices_do_not_divide(ranks):
     numbers = DEPTH * (2 * WIDTH * RANK + WIDTH) + 2 * 32 * WIDTH
     results = {key: found for key, found in ranks[0].items() if key[0] == "orth_dion"}
@@ -71,17 +75,20 @@ def test_replicas_send_the_closed_form_although_the_matrices_do_not_divide(ranks
         assert sum_bytes(found["calls"][-1]) == 2 * (replicas - 1) / replicas * (8 * numbers / shards + flags)
 
 
+@pytest.mark.slow
 def test_a_loop_that_spoils_the_overlap_is_told_once_and_then_sends_nothing_twice(ranks):
     for key, found in select(ranks[3], SPOILING_LOOPS, [BUCKETS]):
         assert [text.partition(":")[0] for text in found["warnings"]] == ["buckets"], key
         assert [group for group, _ in found["calls"][-1]] == [found["main group"]] * EXCHANGES["recipe"], key
 
 
+@pytest.mark.slow
 def test_a_zero_gradient_sends_the_usual_messages(ranks):
     for _, found in select(ranks[0], ["zero gradient"], [BUCKETS]):
         assert found["calls"][2] == found["calls"][1]
 
 
+@pytest.mark.slow
 def test_other_loops_keep_the_overlap(ranks):
     for key, found in select(ranks[0], HARMLESS_LOOPS, [BUCKETS]):
         assert is_overlapped(found), key

@@ -55,6 +55,7 @@ def compare_with_scenario(model, call):
     return advice
 
 
+@pytest.mark.cover(10)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "task"), ARCHITECTURES)
 def test_public_architectures_get_the_roles_of_a_scenario(kind, task):
@@ -101,6 +102,7 @@ def test_a_contradiction_is_an_error_only_if_it_changes_a_new_run():
         model(x)
 
 
+@pytest.mark.slow
 def test_experts_are_stacked_and_a_position_table_is_not():
     model = Net()
     model.positions = nn.Parameter(torch.zeros(1, 3, 7))
@@ -108,6 +110,7 @@ def test_experts_are_stacked_and_a_position_table_is_not():
     assert (roles["experts"], roles["positions"]) == ("stacked", "vector")
 
 
+@pytest.mark.slow
 def test_a_frozen_head_does_not_make_the_last_matrix_a_head():
     model = Net()
     model.head.requires_grad_(False)

@@ -71,6 +71,7 @@ def test_the_first_ranks_file_cannot_resume_another_replica(ranks):
     assert "weights@replica1" in ranks[2]["first rank's file"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["global clipping", "replica clipping", "diloco", "outer orth_dion", "streaming"])
 def test_one_process_repeats_a_run_folder_across_a_checkpoint(name, tmp_path):
     run = simdist.run(make_single(name, **{"wire.outer": None, "compression.replicas": None}), tmp_path, progress=False)
@@ -287,6 +288,7 @@ class Periodic(Rule):
         return x - lr * grad / scale, PeriodicState(scale, state.step + 1)
 
 
+@pytest.mark.slow
 def test_a_users_optimizer_can_branch_on_its_counter(tmp_path):
     scenario = make_single("replica clipping", optimizer=Periodic(lr=0.01))
     run = simdist.run(scenario, tmp_path, progress=False)
@@ -318,6 +320,7 @@ def test_milestones_that_stay_behind_in_a_longer_job_are_rejected():
         build_optimizer(scenario, make_model(), {"steps": 600})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["global clipping", "muloco"])
 def test_autocast_does_not_reach_into_a_step(name):
     models = {is_enabled: make_model().float() for is_enabled in (False, True)}
@@ -329,6 +332,7 @@ def test_autocast_does_not_reach_into_a_step(name):
     torch.testing.assert_close(models[True].state_dict(), models[False].state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_large_stacks_that_need_copies_are_updated_in_chunks(monkeypatch):
     def train():
         model = make_model()

@@ -20,7 +20,8 @@ def list_roles(optimizer):
     return {name: group["role"] for group in optimizer.param_groups for name in group["param_names"]}
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow(quick=6)
+@pytest.mark.cover(22)
 @pytest.mark.parametrize("case", [case for case in CASES if not case.rule.has_modes], ids=lambda case: case.id)
 def test_every_rule_matches_the_lockstep_driver_across_a_resume(case):
     parameters = [harness.Parameter(*parameter) for parameter in PARAMETERS]
@@ -38,6 +39,7 @@ def test_every_rule_matches_the_lockstep_driver_across_a_resume(case):
     torch.testing.assert_close(params, expected.results[0].parameters, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_auxiliary_groups_match_torch_adamw_with_a_scheduler_and_missing_gradients():
     def run(make):
@@ -90,6 +92,7 @@ def test_closure_runs_with_gradients_and_group_settings_apply():
     assert torch.linalg.svdvals(weight.detach() - before).tolist() == pytest.approx([0.25] * 3 + [0] * 6)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:lr")  # bfloat16 rounds these updates away
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_resume_is_exact_and_keeps_the_dtypes_of_the_state(dtype):
@@ -110,6 +113,7 @@ def test_state_with_another_rank_is_rejected():
         OrthDion(Net(), lr=1, rank=3).load_state_dict(state)
 
 
+@pytest.mark.slow
 def test_roles_follow_layer_types_patterns_and_ties():
     roles = list_roles(OrthDion(Net(), **SETTINGS))
     assert {name: role for name, role in roles.items() if role != "vector"} == {

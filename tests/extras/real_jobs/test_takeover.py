@@ -31,6 +31,7 @@ def expected():
     return train(model, OrthDion(model, **SETTINGS), range(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own all-reduce"])
 def test_updates_match_one_process_and_only_a_second_reduction_warns(ranks, expected, setup):
     is_averaged = setup == "own all-reduce"
@@ -57,10 +58,12 @@ def test_a_fragment_takes_its_second_hop_between_steps(ranks):
     assert all(found["second hop"] for found in ranks)
 
 
+@pytest.mark.slow
 def test_a_divide_factor_keeps_its_meaning(ranks):
     torch.testing.assert_close(ranks[0]["hsdp with a factor"]["grad"], ranks[0]["hsdp"]["grad"])
 
 
+@pytest.mark.slow
 def test_a_state_without_its_number_of_replicas_warns(ranks):
     assert "more than 4" in ranks[1]["no origin"]
 
@@ -71,9 +74,11 @@ def test_an_optimizer_from_before_the_process_group_is_rejected(ranks):
     assert "init_process_group" in message
 
 
+@pytest.mark.slow
 def test_all_parameters_of_an_hsdp_model_are_required(ranks):
     assert "'experts'" in ranks[0]["part of an hsdp model"]
 
 
+@pytest.mark.slow
 def test_roles_are_checked_under_fsdp(ranks):
     assert "{'0.weight': 'head', '1.weight': 'matrix'}" in ranks[0]["roles"]

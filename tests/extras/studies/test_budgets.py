@@ -114,7 +114,7 @@ def finished(tmp_path_factory):
     return out
 
 
-@pytest.mark.exhaustive(keep=["qsr", "stacked"])
+@pytest.mark.cover(1, ids=["qsr", "stacked"])
 @pytest.mark.parametrize(
     ("name", "engine"),
     [
@@ -131,7 +131,7 @@ def test_branch_is_bitwise_equal_to_a_straight_run(name, engine, tmp_path):
     assert not read_run(branch).scenario_edited
 
 
-@pytest.mark.exhaustive(keep=["method[345]"])
+@pytest.mark.cover(1, ids=["method[345]"])
 @pytest.mark.parametrize(
     ("method", "steps"),
     [
@@ -157,7 +157,7 @@ def test_state_that_cannot_be_saved_is_trained_once_per_budget(tmp_path):
     assert any("cannot be saved" in line for line in board.lines)
 
 
-@pytest.mark.exhaustive(keep=["6"])
+@pytest.mark.cover(ids=["6"])
 @pytest.mark.parametrize("limit", [3, 6, 14])
 def test_killed_study_resumes_to_the_same_runs(limit, finished, tmp_path):
     with pytest.raises(KeyboardInterrupt):
@@ -280,7 +280,7 @@ def test_budget_that_a_seed_lacks_is_left_out_with_a_caveat(finished):
     assert any("QSR (up to 8 steps)" in caveat for caveat in comparison.cautions)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_method_that_diverges_at_every_budget_is_reported(tmp_path):
     train(make_study(methods={"A": {}, "B": {"optimizer.lr": 1e30}}), tmp_path)
     data = build_report_data(compare([tmp_path]))

@@ -165,7 +165,7 @@ def test_settings_that_would_change_a_method_are_rejected(study, key, value):
 
 
 @pytest.mark.parametrize(("accumulate", "expected"), [(1, [["1.5×", "2×"]]), (2, [])])
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 def test_a_rounded_ratio_of_batches_is_stated(tmp_path, accumulate, expected):
     base = {"steps": 4, "workload": {"name": "teacher"}, "optimizer": {"name": "sgd", "lr": 0.02}}
     methods = {"Small": {"workload.batch": 8}, "Large": {"workload.batch": 12}}
@@ -222,6 +222,7 @@ def test_fixed_sizes_are_found(settings, fixed):
     assert list_fixed_settings(scenario) == fixed
 
 
+@pytest.mark.slow
 def test_a_method_whose_losses_depend_on_its_replicas_keeps_its_multiplier_on_one_site():
     settings = {**SMALL, "mesh.shards": 2, "mesh.tensor": 1, "wire.grads": "bf16"}
     [cluster] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER | {"gpus_per_site": 2})).values()

@@ -49,6 +49,7 @@ def count_batch(scenario):
     return scenario.workload.batch * scenario.accumulate * scenario.workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rung", "batch"),
     [
@@ -73,11 +74,13 @@ def test_every_method_keeps_its_tokens_per_parameter_and_its_batch(rung, batch):
 
 
 # The parameters grow by 49 / 9 and 13 / 9, and 8 steps give both budgets whole cycles.
+@pytest.mark.slow
 @pytest.mark.parametrize(("columns", "steps"), [(24, 216), (6, 58)])
 def test_steps_are_rounded_to_whole_cycles_only_within_the_tolerance(columns, steps):
     assert resolve({"workload.columns": columns}, budgets=[0.5, 1])["DiLoCo"].steps == steps
 
 
+@pytest.mark.slow
 def test_settings_of_the_rung_and_tuned_keys_are_not_scaled():
     scenarios = resolve({"workload.rows": 30, "steps": 80, "evaluation.every": 7})
     assert [(one.steps, one.evaluation.every) for one in scenarios.values()] == [(80, 7), (40, 7), (80, 7)]
@@ -92,6 +95,7 @@ def test_micro_batches_make_up_for_a_batch_that_does_not_divide(batch, accumulat
     assert (scenario.workload.batch, scenario.accumulate) == expected
 
 
+@pytest.mark.slow
 def test_a_method_that_lacks_a_setting_or_has_its_own_stays_as_it_is():
     methods = {**METHODS, "alone": {"mesh.replicas": 1}}
     rung = {"schedule.every": 8, "mesh.replicas": 4}
@@ -127,6 +131,7 @@ def test_invalid_rungs_are_rejected(rungs, changes, message):
         expand_rungs(make_study(rungs, **changes))
 
 
+@pytest.mark.slow
 def test_a_rung_follows_the_last_one_that_differs_least():
     rungs = expand_rungs(make_study({"workload.rows": [10, 20, 20, 20, 40], "mesh.replicas": [2, 2, 4, 8, 2]}))
     previous = [find_previous_rung(rung, rungs[:index]) for index, rung in enumerate(rungs)]
@@ -167,6 +172,7 @@ def read_trials(folder):
     return [trial["changes"]["optimizer.lr"] for trial in tuned["trials"]], tuned["chosen"]["optimizer.lr"]
 
 
+@pytest.mark.slow
 def test_rungs_continue_the_tuning_and_reuse_each_other(tmp_path, monkeypatch):
     def run(rows):
         trained = []

@@ -46,6 +46,7 @@ def found(
     return search.result, search.trials
 
 
+@pytest.mark.slow
 @given(best=st.floats(1e-5, 10), ratio=st.sampled_from([2, 3, 10**0.5]), count=st.integers(2, 5))
 @settings(max_examples=50)
 def test_a_grid_widens_by_its_ratio_until_the_best_is_bracketed(best: float, ratio: float, count: int) -> None:
@@ -64,6 +65,7 @@ def test_a_budget_that_ends_first_is_told() -> None:
     assert (result.chosen.changes, result.bracketed) == ({"lr": 16.0}, {"lr": False})
 
 
+@pytest.mark.slow
 @given(st.floats(-2, 2), st.floats(-2, 2), st.floats(-0.9, 0.9))
 @settings(max_examples=50)
 def test_no_step_on_any_grid_improves_what_is_chosen(x: float, y: float, together: float) -> None:

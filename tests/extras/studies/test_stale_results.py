@@ -71,6 +71,7 @@ def test_a_study_killed_while_a_runs_folder_was_made_goes_on(done: Path, tmp_pat
     assert [one.status for one in outcomes] == ["skipped", "done", "skipped", "skipped"]
 
 
+@pytest.mark.slow
 def test_a_study_that_ended_while_another_was_rehearsed_stays(
     done: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +107,7 @@ def test_a_tuned_place_in_a_list_may_differ_and_its_neighbour_may_not(tmp_path: 
         statuses(0.99)
 
 
+@pytest.mark.slow
 def test_a_studys_folder_is_where_it_goes_on(done: Path) -> None:
     assert find_study_folder(str(done)) == done
     assert find_study_folder(str(done), quick=True) is None

@@ -27,6 +27,7 @@ class Ahead(LocalEngine):
         yield from list(super().steps(first, last, may_begin))
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_run_that_was_stopped_goes_on_to_the_same_bits(
@@ -97,6 +98,7 @@ def test_other_answers_are_refused(answer: Any, told: str, tmp_path: Path) -> No
         simdist.run(scenario(), tmp_path / "run", on_step=lambda row: answer, progress=False)
 
 
+@pytest.mark.slow
 def test_a_function_that_fails_is_named(tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"on_step .*KeyError.*step 1: 'loss'"):
         simdist.run(scenario(), tmp_path / "run", on_step=lambda row: row["loss"], progress=False)

@@ -92,6 +92,7 @@ def of(main: Any, **changes: Any) -> simdist.Scenario:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_classes_defined_in_a_cell_train(cell: Any, engine: str, tmp_path: Path) -> None:
     chosen = of(cell(CELL), engine={"name": engine, "block": "inline"})
@@ -102,6 +103,7 @@ def test_classes_defined_in_a_cell_train(cell: Any, engine: str, tmp_path: Path)
     assert chosen.to_dict()["wire"]["grads"] == "__main__:Rounded"
 
 
+@pytest.mark.slow
 def test_cell_defined_topology_retimes_in_its_process(tmp_path: Path) -> None:
     """Its code was asked for; whoever only reads the folder has not asked (SECURITY.md)."""
     own = tmp_path / "own.py"
@@ -131,6 +133,7 @@ def test_resume_warns_about_a_changed_cell(cell: Any, tmp_path: Path, capsys: py
     assert "warning: __main__:Rounded has changed" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_other_processes_reject_cell_definitions_with_advice(cell: Any, tmp_path: Path) -> None:
     found = simdist.run(of(cell(CELL)), tmp_path / "run", progress=False)
     cell("", new=True)
@@ -173,6 +176,7 @@ run = simdist.run(scenario(steps=1, wire={"grads": Mine()}), progress=False)
 """
 
 
+@pytest.mark.slow
 def test_unguarded_script_runs_once_and_gets_advice(cell: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its classes are found in the script as it runs; another process has to import it."""
     monkeypatch.chdir(tmp_path)
@@ -188,7 +192,7 @@ def test_unguarded_script_runs_once_and_gets_advice(cell: Any, tmp_path: Path, m
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_example_notebook_draws_and_resumes(tmp_path: Path) -> None:
     """It draws its figure; the stop button leaves a run that goes on, and the kernel alive."""
     import nbclient

@@ -44,6 +44,7 @@ def test_given_axes_are_drawn_on_and_their_figure_is_left_alone(study: simdist.S
     assert pyplot.get_fignums() == [figure.number]
 
 
+@pytest.mark.slow
 def test_without_axes_there_is_a_new_figure_for_a_notebook_to_show(study: simdist.Study) -> None:
     axes = study.plot.loss_vs_time()
     assert [pyplot.figure(number) for number in pyplot.get_fignums()] == [axes.figure]
@@ -63,6 +64,7 @@ def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) ->
     assert re.fullmatch(rf"{[*METHODS][1]}: [\d.]+ short", legend.texts[-1].get_text())
 
 
+@pytest.mark.slow
 def test_several_panels_need_a_figure_of_their_own(study: simdist.Study, tmp_path: Path) -> None:
     assert len(study.plot.pareto().figure.axes) > 1
 

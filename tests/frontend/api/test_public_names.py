@@ -23,6 +23,7 @@ def test_type_checking_imports_match_the_exports() -> None:
     assert sorted(names) == sorted((place, name) for place, names in simdist._PLACES.items() for name in names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in simdist.__all__ if name != "__version__"])
 def test_every_export_exists_and_is_documented(name: str) -> None:
     assert name in dir(simdist)
@@ -30,7 +31,7 @@ def test_every_export_exists_and_is_documented(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_user_file_passes_strict_mypy_without_a_plugin(tmp_path: Path) -> None:
     # The file uses no types of these large packages, and analyzing them would take most of the time.
     unused = ("mlflow", "numba", "ray", "scipy", "sklearn", "sympy", "tensorboard", "trackio", "transformers", "wandb")

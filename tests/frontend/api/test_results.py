@@ -27,6 +27,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> simdist.Study:
     return simdist.sweep(scenario(), {"optimizer.lr": [0.01, 0.1], "seed": range(2)}, out, progress=False)
 
 
+@pytest.mark.slow
 def test_a_run_is_what_its_folder_holds(run: simdist.Run) -> None:
     found = simdist.load(run.folder)
     assert isinstance(found, simdist.Run)
@@ -46,6 +47,7 @@ def test_parameters_that_no_folder_keeps_are_refused_with_what_to_set(study: sim
         _ = study[0].parameters
 
 
+@pytest.mark.slow
 def test_frames_of_a_study_tell_its_runs_apart(study: simdist.Study) -> None:
     assert list(study.summary["optimizer.lr"]) == [0.01, 0.01, 0.1, 0.1]
     assert list(study.summary["seed"]) == [0, 1, 0, 1]
@@ -54,12 +56,14 @@ def test_frames_of_a_study_tell_its_runs_apart(study: simdist.Study) -> None:
         assert_frame_equal(rows[run.steps.columns].reset_index(drop=True), run.steps)
 
 
+@pytest.mark.slow
 def test_methods_are_averaged_over_seeds(study: simdist.Study) -> None:
     means = study.summary.groupby("optimizer.lr")["final_val_loss"].mean()
     assert list(study.methods["final validation loss"]) == pytest.approx(list(means))
     assert list(study.methods["seeds"]) == [2, 2]
 
 
+@pytest.mark.slow
 def test_a_retiming_is_a_run_under_that_network(study: simdist.Study, tmp_path: Path) -> None:
     elsewhere = study[:2].retime(bandwidth=["1Mbit/s", "1Gbit/s"], latency="1ms")
     assert list(elsewhere.summary["network.bandwidth"]) == [1e6, 1e9, 1e6, 1e9]
@@ -69,6 +73,7 @@ def test_a_retiming_is_a_run_under_that_network(study: simdist.Study, tmp_path: 
     assert_frame_equal(elsewhere[0].ledger, full.ledger)
 
 
+@pytest.mark.slow
 def test_a_retiming_that_changes_nothing_or_more_than_time_is_refused(run: simdist.Run) -> None:
     with pytest.raises(InputError, match=r"no settings.*bandwidth="):
         run.retime()
@@ -82,6 +87,7 @@ def test_markup_in_names_is_text(tmp_path: Path) -> None:
     assert "&lt;b&gt;&amp;" in found._repr_html_()
 
 
+@pytest.mark.slow
 def test_a_finished_run_stays_what_it_is(run: simdist.Run) -> None:
     assert simdist.resume(run, progress=False) is run
 
@@ -103,6 +109,7 @@ def test_what_diverged_is_a_result_too(tmp_path: Path) -> None:
     assert list(found.summary["status"]) == ["done", "diverged"]
 
 
+@pytest.mark.slow
 def test_a_report_is_on_the_runs_that_trained(
     study: simdist.Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +124,7 @@ def test_a_report_is_on_the_runs_that_trained(
     assert used.rows
 
 
+@pytest.mark.slow
 def test_a_setting_that_only_some_runs_have_is_a_column(run: simdist.Run, study: simdist.Study) -> None:
     assert simdist.Study([run, study[0]]).summary["optimizer.rank"].fillna(0).tolist() == [4, 0]
 

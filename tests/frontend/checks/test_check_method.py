@@ -34,6 +34,8 @@ def test_correct_method_passes_and_reports_what_was_not_checked():
     assert list(report.skipped) == ["stacked"]
 
 
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(
     ("method", "settings", "check"),
     [
@@ -93,7 +95,7 @@ def test_correct_optimizer_that_synchronizes_replicas_passes_or_is_reported(meth
 
 
 @pytest.mark.slow
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_built_in_optimizer_passes_the_checks_of_its_updates(case):
     # The catalog lists the methods that are exact and yet depend on the shards.
@@ -102,7 +104,8 @@ def test_built_in_optimizer_passes_the_checks_of_its_updates(case):
     assert "overlap" in check_method(case.rule, meshes=[(2, 3)], skip=CHECKS.keys() - checks).passed
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("method", "pattern"),
     [(faulty.Refreshing(lr=0.1), "period=120, startup=0"), (faulty.LongStartup(lr=0.1), "period=1, startup=150")],
@@ -144,6 +147,7 @@ def test_report_says_if_sharding_was_not_checked(whole):
     assert list(check_method(method, SMALL, skip=CHECKS.keys() - {"sharding"}).skipped) == ["sharding"]
 
 
+@pytest.mark.slow
 def test_wrong_closed_form_fails_with_both_counts():
     with pytest.raises(AssertionError, match=r"6656.*123"):
         check_method(faulty.Mean(), SMALL, sent_bytes=lambda *_: 123, skip=["training", "repeat", "replicas"])

@@ -59,7 +59,7 @@ def drop_traffic(bottleneck):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["diloco", "gossip"])
+@pytest.mark.cover(1, ids=["diloco", "gossip"])
 @pytest.mark.parametrize(
     "changes",
     [
@@ -89,6 +89,7 @@ def test_plans_and_trained_runs_agree_with_retiming(changes, ask, call):
     assert row.limiting_settings == find_stored("run", {"network.bandwidth": 1e15}).cause
 
 
+@pytest.mark.slow
 def test_contention_on_faster_links_is_not_counted_as_latency(ask):
     # Moving the bytes takes 2% of the step from the GPU on any network, which is no limit's share.
     settings = ["--set=workload.batch=32", "--set=overlap.policy=dataflow", "--set=overlap.buckets=8"]
@@ -131,6 +132,7 @@ def launch_options(call, monkeypatch):
     return "--sites=2", "--gpus-per-site=1", "--link=10Gbit/s,0.4ms", "--set=network.collectives=ring"
 
 
+@pytest.mark.slow
 def test_a_launch_agrees_with_retiming(ask, call, launch_options):
     launched = ask("launch", *launch_options, "--out=run", "train.py")["bottleneck"]
     # Each all-reduce sends 8 Mbit in 0.8 ms, and waits for two hops of 0.4 ms. The NICs have 400 Gbit/s.
@@ -149,6 +151,7 @@ def test_a_launch_agrees_with_retiming(ask, call, launch_options):
     assert [row["bottleneck"] for row in both["retimed"]] == retime(ask, "run", "network.speed=1,0.01")
 
 
+@pytest.mark.slow
 def test_retime_prints_one_line_for_each_distinct_bottleneck(ask, call, launch_options):
     ask("launch", *launch_options, "--out=run", "train.py")
     out = call("retime", "run", "network.bandwidth=10Mbit/s,100Mbit/s,9Gbit/s,400Gbit/s,1Tbit/s")[1]
@@ -183,6 +186,7 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("latency", "limits"), [("0s", ["bandwidth", "compute"]), ("1s", ["latency", "latency"])])
 def test_a_report_states_the_bottleneck_at_both_ends(ask, latency, limits):
     Path("scenario.yaml").write_text(dump_yaml(SCENARIO))
@@ -198,6 +202,7 @@ def test_a_report_states_the_bottleneck_at_both_ends(ask, latency, limits):
     assert stated == [one["text"].partition(": ")[2] for one in retimed]
 
 
+@pytest.mark.slow
 def test_retime_prints_its_table_before_it_searches_each_network(ask, call, monkeypatch):
     Path("job.yaml").write_text(dump_yaml(SCENARIO))
     ask("run", "job.yaml", "--out=run")

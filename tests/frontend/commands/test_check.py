@@ -10,6 +10,7 @@ from simdist._src.frontend.commands.check_command import check_scenario
 from simdist._src.frontend.commands.declarations.setup import check
 
 
+@pytest.mark.slow
 def test_the_changed_settings_and_the_roles_precede_the_defaults():
     given = {"steps": 7, "workload": {"name": "teacher"}, "optimizer": {"name": "muon", "lr": 0.1, "mu": 0.5}}
     given["network"] = {"topology": "sites"}  # whose server_bandwidth follows from the device

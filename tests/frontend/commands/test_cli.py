@@ -100,6 +100,7 @@ def scenario(tmp_path: Path) -> str:
     return str(file)
 
 
+@pytest.mark.slow
 def test_help_is_quick() -> None:
     heavy = "[m for m in ('torch', 'ray', 'matplotlib', 'networkx', 'pydantic') if m in sys.modules]"
     code = f"import sys, simdist._src.frontend.commands.cli; print({heavy})"
@@ -128,6 +129,7 @@ def test_version(call: Call) -> None:
     assert call("--version") == (0, f"simdist {simdist.__version__}\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["run"], ["fly"], ["run", "x.py", "--nonsense"], ["plan"], ["resume"]])
 def test_usage_errors_have_status_2(call: Call, arguments: list[str]) -> None:
     status, _, message = call(*arguments)
@@ -135,6 +137,7 @@ def test_usage_errors_have_status_2(call: Call, arguments: list[str]) -> None:
     assert "Usage" in message
 
 
+@pytest.mark.slow
 def test_run_hands_everything_over(call: Call, runs: FakeRuns, scenario: str, tmp_path: Path) -> None:
     out = tmp_path / "out"
     options = ["--set", "optimizer.lr=1e-2", "--engine", "ray", "--ray-address", "auto", "--quiet", "--out", str(out)]
@@ -190,6 +193,7 @@ def test_tracebacks_on_request(
     assert "KeyError: 'oops'" in message
 
 
+@pytest.mark.slow
 def test_sweeps_skip_what_is_finished(call: Call, runs: FakeRuns, scenario: str, tmp_path: Path) -> None:
     out = tmp_path / "sweep"
     command = ["sweep", scenario, "--out", str(out), "--over", "optimizer.lr=1e-3,0.1", "--over", "seed=0,1"]
@@ -278,6 +282,7 @@ def test_names_that_cannot_be_folders_still_differ(scenario: str) -> None:
     assert all(len(name) < 120 and "/" not in name and " " not in name for name in names)
 
 
+@pytest.mark.slow
 def test_check_prints_a_scenario_that_can_be_read(call: Call, scenario: str, tmp_path: Path) -> None:
     text = tmp_path / "text.txt"
     text.write_text("all work and no play makes a dull boy. " * 300)
@@ -301,7 +306,7 @@ def test_list_shows_what_there_is(call: Call) -> None:
     assert "adamw" not in printed
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("name", "setting", "default"),
     [

@@ -90,6 +90,7 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
     return refused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "value"),
     [
@@ -118,7 +119,7 @@ def test_a_section_that_was_edited_to_a_bare_name_is_read_and_run(call, folder, 
     assert read_run(tmp_path / "again").scenario["schedule"]["name"] == "local_sgd"
 
 
-@pytest.mark.exhaustive(keep=["json"])
+@pytest.mark.cover(1, ids=["json"])
 @pytest.mark.parametrize(
     "name",
     ["summary.json", "environment.json", "program.json", "scenario.yaml"],
@@ -159,7 +160,7 @@ TYPES = [(name, key, value) for name, key, value in [
 ]]  # fmt: skip
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "key", "value"), TYPES)
 def test_invalid_value_error_names_the_file_and_key(call: Call, folder: Path, name: str, key: str, value: Any) -> None:
     file = folder / name
@@ -190,7 +191,7 @@ TABLES: dict[str, Callable[[Any], Any]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("how", TABLES)
 def test_malformed_steps_table_is_rejected(call: Call, folder: Path, how: str) -> None:
     file = folder / "steps.parquet"
@@ -201,7 +202,7 @@ def test_malformed_steps_table_is_rejected(call: Call, folder: Path, how: str) -
     assert all("steps.parquet" in refused for refused in answers(call, folder, how))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", ["steps.parquet", "summary.json", "scenario.yaml", "program.json"])
 @pytest.mark.parametrize("how", ["gone", "empty", "binary", "a folder", "nested too deep"])
 def test_missing_or_unreadable_files_are_rejected(call: Call, folder: Path, name: str, how: str) -> None:
@@ -238,6 +239,7 @@ def test_retime_rejects_a_scenario_edited_after_the_run(call: Call, folder: Path
     assert "changed after" in message
 
 
+@pytest.mark.slow
 def test_scenario_hash_ignores_comments_and_key_order(call: Call, folder: Path) -> None:
     file = folder / "scenario.yaml"
     data = parse_yaml(file.read_text(), "a test")
@@ -245,6 +247,7 @@ def test_scenario_hash_ignores_comments_and_key_order(call: Call, folder: Path) 
     assert answers(call, folder, "reordered") == []
 
 
+@pytest.mark.slow
 def test_folders_without_a_scenario_hash_are_accepted(call: Call, folder: Path) -> None:
     environment = json.loads((folder / "environment.json").read_text())
     del environment["scenario_sha256"]

@@ -140,7 +140,7 @@ def world(call: Call, tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.cover(0))])
 def test_random_commands_exit_cleanly_and_keep_foreign_files(
     call: Call, world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, examples: int
 ) -> None:

@@ -112,7 +112,7 @@ def test_both_loops_give_their_median_step_and_their_peak_memory(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("title", ["two DDP ranks", "two FSDP2 ranks"])
 def test_two_ranks_pass_with_the_cpu_as_the_device(monkeypatch, title):
     with monkeypatch.context() as patch:

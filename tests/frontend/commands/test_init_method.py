@@ -22,6 +22,7 @@ def count_top_k_bytes(scenario, shapes):
     return scenario.steps * 2 * sum(6 * max(1, round(0.05 * math.prod(shape))) for shape in shapes.values())
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", METHODS)
 def test_template_passes_check_method(call, kind, monkeypatch):

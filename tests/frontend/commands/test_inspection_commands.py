@@ -34,7 +34,7 @@ def runs(call: Call, tmp_path: Path) -> tuple[str, str]:
     return "one", "other"
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [None, *GROUP.commands])
 def test_help_fits_a_screen_and_shows_an_example(
     call: Call, monkeypatch: pytest.MonkeyPatch, command: str | None
@@ -72,8 +72,8 @@ def test_every_command_has_json_but_the_one_that_writes_a_file() -> None:
     assert [name for name, known in options.items() if "--json" not in known] == ["init"]
 
 
-@pytest.mark.limit(4)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("command", "key"),
     [
@@ -115,6 +115,7 @@ def test_compare_says_what_differs(call: Call, runs: tuple[str, str]) -> None:
     assert "ledger: identical" in printed
 
 
+@pytest.mark.slow
 def test_a_run_is_like_itself_and_its_retiming_differs_in_time_alone(call: Call, runs: tuple[str, str]) -> None:
     assert "The settings are the same." in call("compare", "one", "one")[1]
     assert call("retime", "one", "--set=network.bandwidth=1Mbit/s")[0] == 0
@@ -125,6 +126,7 @@ def test_a_run_is_like_itself_and_its_retiming_differs_in_time_alone(call: Call,
     assert changed == {"simulated_seconds", "exposed_comm_seconds_per_step"}
 
 
+@pytest.mark.slow
 def test_compare_reads_retimings_from_within_their_folder(
     call: Call, runs: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,7 +142,8 @@ def test_compare_refuses_what_is_no_run(call: Call, runs: tuple[str, str], tmp_p
     assert f"such as '{tmp_path}/one'" in message
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("kind", MESHES)
 def test_init_writes_a_scenario_that_runs(call: Call, tmp_path: Path, kind: str) -> None:
     assert call("init", kind)[0] == 0

@@ -74,6 +74,7 @@ def test_a_topology_that_splits_nodes_gets_a_note(configure):
     assert "workers_per_host=4" in note
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "layout"),
     [

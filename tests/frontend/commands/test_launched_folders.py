@@ -83,6 +83,7 @@ def read_result(call: Call, *arguments: Any) -> Any:
     return json.loads(out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -135,6 +136,7 @@ def test_full_disk_names_the_folder(launch: Launch, monkeypatch: pytest.MonkeyPa
         launch("a", "--crash")
 
 
+@pytest.mark.slow
 def test_failed_launch_keeps_steps_to_retime(launch: Launch) -> None:
     with pytest.raises(RunError):
         launch("a", "--silent", "--crash")
@@ -154,6 +156,7 @@ def test_overlap_policy_must_suit_the_run(launch: Launch) -> None:
         simdist.retime(launch("a"), {"overlap.policy": "fsdp"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [{"after": [2]}, {"after": [0]}, {"after": [-1]}, {"after": 1}, {"lane": "x"}, {"action": "x"}, {"tag": -1}, None],
@@ -197,6 +200,7 @@ def test_runs_are_grouped_by_what_they_computed(launch: Launch) -> None:
     assert len(compare([Path("runs")]).methods) == 2
 
 
+@pytest.mark.slow
 def test_sparse_losses_are_averaged_over_steps(launch: Launch) -> None:
     rows, losses = loss_curve(read_run(launch("a", "--sparse")).steps, "training")
     np.testing.assert_allclose([rows, losses], [[2, 5], [7.0, 5.5]])
@@ -244,6 +248,7 @@ def test_plots_draw_what_was_recorded(launch: Launch) -> None:
         assert [np.size(line.get_xdata()) for line in lines] == [2]
 
 
+@pytest.mark.slow
 def test_arguments_stay_text(launch: Launch, call: Call) -> None:
     launch("a")
     Path(MARKUP).mkdir(parents=True)  # only an existing path is shown with such characters
@@ -258,6 +263,7 @@ def test_arguments_stay_text(launch: Launch, call: Call) -> None:
     assert read_result(call, "check", folder)["launch"]["args"] == [MARKUP]
 
 
+@pytest.mark.slow
 def test_compare_claims_only_what_is_known(launch: Launch, call: Call) -> None:
     dense, sparse, silent = launch("a"), launch("b", "--sparse"), launch("c", "--silent")
     result = read_result(call, "compare", dense, sparse)
@@ -266,6 +272,7 @@ def test_compare_claims_only_what_is_known(launch: Launch, call: Call) -> None:
     assert "not recorded in B" in call("compare", dense, silent)[1]
 
 
+@pytest.mark.slow
 def test_watch_gives_no_total_for_a_running_script(launch: Launch, call: Call) -> None:
     folder = launch("a", "--silent")
     write_progress(folder, read_rows(folder / "steps.parquet"))
@@ -287,6 +294,7 @@ def test_run_repeats_the_launch(launch: Launch, call: Call) -> None:
             getattr(other, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [

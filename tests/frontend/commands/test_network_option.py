@@ -25,6 +25,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("network.yaml").write_text("network:\n  bandwidth: 10Mbit/s\n  latency: 1e-3\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "over", "expected"),
     [

@@ -223,6 +223,7 @@ def test_a_factory_cannot_be_run(call: Call, tmp_path: Path) -> None:
     assert "without data" in text
 
 
+@pytest.mark.slow
 def test_models_are_listed(call: Call) -> None:
     status, text = call("list", "models")
     assert status == 0
@@ -233,6 +234,7 @@ def test_models_are_listed(call: Call) -> None:
 # -- memory -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_memory_of_a_plan_by_hand() -> None:
     """Llama 3 8B on 8 shards with AdamW: 4 bytes a number and state, 2 where it works; one unit ahead."""
     planned = plan(point("llama3-8b"))
@@ -271,6 +273,7 @@ def test_memory_of_ddp_by_hand() -> None:
     assert memory.verdict == "does not fit"
 
 
+@pytest.mark.slow
 def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> None:
     eager = {"compute.software": "eager"}  # a fused loss has no float32 copies of the logits
     one = plan(point("gpt2-124m", **eager))
@@ -303,6 +306,7 @@ def test_dummies_of_stacks_are_counted_apart() -> None:
     assert held["stack_padding"] == 2 * 2 * 4 * 768 * 3072 * 4 / 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("device", "verdict"),
     [("h100", "fits"), ("cpu-core", "not known")],
@@ -312,6 +316,7 @@ def test_the_verdict_is_of_the_device(device: str, verdict: str) -> None:
     assert plan(point("gpt2-124m", **small)).memory.verdict.endswith(verdict)
 
 
+@pytest.mark.slow
 def test_a_device_of_ones_own_has_the_memory_that_it_is_given() -> None:
     own = {"compute.device": "custom", "compute.peak_flops": 1e14, "compute.memory": 10**9, "workload.batch": 32}
     needed = plan(point("gpt2-124m", **own)).memory
@@ -338,6 +343,7 @@ def test_formats_of_the_passes_can_be_planned_without_text() -> None:
     assert single.split["compute_seconds"] > 10 * halved.split["compute_seconds"]
 
 
+@pytest.mark.slow
 def test_servers_keep_their_links_where_another_network_joins_them() -> None:
     """Two data centres: NVLink inside, whatever is between; what the device's servers have."""
     far = {"mesh.replicas": 2, "network.topology": "wan", "network.regions": {"a": 8, "b": 8}}
@@ -352,6 +358,7 @@ def test_servers_keep_their_links_where_another_network_joins_them() -> None:
     assert point("llama3-8b", **far, **{"network.local_bandwidth": "1Gbit/s"}).network.local_bandwidth == 1e9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "steps"),
     [

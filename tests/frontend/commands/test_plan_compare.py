@@ -122,6 +122,7 @@ def test_bad_options_write_nothing(options, words, tmp_path, monkeypatch):
     assert [path.read_text() for path in tmp_path.rglob("*") if path.is_file()] == ["mine"]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["wan", "file"])
 def test_links_with_their_own_values_set_the_curve(topology, tmp_path, monkeypatch):

@@ -60,7 +60,7 @@ def python(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extra", "defaults", "args", "run"),
     [
@@ -102,6 +102,7 @@ def test_retime_is_validated_before_training(python):
     assert list_folders("runs/tiny/half/retimed") == ["bandwidth=1Mbit-s", "bandwidth=2Mbit-s"]
 
 
+@pytest.mark.slow
 def test_sweep_table_leads_with_slow_link_bytes(python, capsys):
     network = "network={topology: two-level, island_size: 2, bandwidth: 1Mbit/s, island_bandwidth: 1Gbit/s}"
     assert python(SCENARIO + SWEEP % METHODS + MAIN % "", "--set", network, "--set", "mesh.shards=2") == 0
@@ -124,6 +125,7 @@ def test_renamed_method_reuses_its_run(python):
         assert read_summary("runs/tiny/half") == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "value"), [("compression.replicas", "median"), ("compute.speeds", "{1: 0.5}")])
 def test_enabling_an_unset_section_does_not_reuse_runs(python, capsys, key, value):
     source = SCENARIO + SWEEP % {"fp32": {}} + MAIN % ""
@@ -182,7 +184,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_script_and_sibling_classes_run_on_ray_and_resume(call, tmp_path):
     folder = tmp_path / "project"
     folder.mkdir()

@@ -61,8 +61,8 @@ def list_times(folder):
     return [own, *sorted(retimed, reverse=True)]
 
 
-@pytest.mark.sample(1)
-@pytest.mark.exhaustive(keep=["^--site", "^--cluster"])
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(2, ids=["^--site", "^--cluster"])
 @pytest.mark.parametrize(("options", "keywords"), OPTIONS)
 def test_every_command_gives_the_same_times(command, options, keywords):
     expected = simdist.run(BASE, "expected", **keywords, retime=RATES, progress=False)
@@ -108,6 +108,7 @@ def test_report_on_other_sites_equals_that_of_a_study_on_them(command):
     assert command(f"report plain {options} --out page") == command("report trained --out page")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"schedule.name": "gossip"}, {"engine.name": "stacked"}, {"mesh.replicas": 2, "mesh.shards": 2}]
 )
@@ -119,6 +120,7 @@ def test_run_on_mixed_gpus_equals_its_retiming(tmp_path, changes):
     assert faster.steps.compute_seconds.sum() < trained.steps.compute_seconds.sum()
 
 
+@pytest.mark.slow
 def test_released_spelling_of_retiming_gives_the_same_result(command):
     command("run scenario.yaml --out run")
     assert command(f"retime run --over {RETIME}") == command(f"retime run {RETIME}")
@@ -142,6 +144,7 @@ def test_link_alone_keeps_the_sites_and_replaces_their_links(network):
     assert SiteOptions(**EQUAL).place(base, {}) == SiteOptions(**EQUAL).place(BASE, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keywords", "sizes"),
     [
@@ -173,6 +176,7 @@ def test_invalid_options_are_rejected_before_training(tmp_path, keywords, words)
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_results_give_numeric_times_and_runs_by_method(tmp_path):
     results = simdist.sweep(BASE, {"seed": [0, 1]}, tmp_path, methods=METHODS)
     retimed = results.retime(RATES)

@@ -91,6 +91,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("start_up")
 
 
+@pytest.mark.slow
 def test_plain_runs_load_no_attack_privacy_gossip_or_comparison(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("short.yaml").write_text(SCENARIO, encoding="utf-8")
@@ -119,6 +120,7 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     assert not every & {"pandas", "pyarrow.compute"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "registry", [optimizers, schedules, compressions, codecs, topologies, workloads], ids=lambda registry: registry.kind
 )

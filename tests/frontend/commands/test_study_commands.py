@@ -116,6 +116,7 @@ def test_check_looks_at_all_that_a_file_describes(call: Call, tmp_path: Path) ->
     assert "`simdist study saved`" in call("run", "saved")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

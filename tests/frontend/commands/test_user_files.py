@@ -22,6 +22,7 @@ from tests.runs.scenario.test_bad_input import scenario as scenario
 MARKED = pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 
 
+@pytest.mark.slow
 @MARKED
 def test_marks_and_line_ends_change_nothing_about_what_is_read(tmp_path: Path, scenario: str, encoding: str) -> None:
     def written(name: str, text: str) -> str:
@@ -36,7 +37,8 @@ def test_marks_and_line_ends_change_nothing_about_what_is_read(tmp_path: Path, s
     assert marked == load_scenario(scenario)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("name", "text", "settings"),
     [
@@ -56,6 +58,7 @@ def test_traces_are_read(call: Call, scenario: str, tmp_path: Path, name: str, t
     assert call("check", scenario, *given) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text", "fragments"),
     [
@@ -70,6 +73,7 @@ def test_traces_whose_unit_nobody_said_are_refused(
     expect(call("check", scenario, f"--set=network.trace.path={tmp_path / name}"), name, *fragments)
 
 
+@pytest.mark.slow
 def test_settings_of_traces_and_networks_are_checked(call: Call, scenario: str) -> None:
     for setting, fragments in (
         ("network.trace={path: x.csv, unit: MBPS}", ["network.trace.unit: got the unit 'MBPS'", "Mbit/s"]),
@@ -90,6 +94,8 @@ FOX = "the quick brown fox jumps over the lazy dog. "
 TOKENS = (np.arange(20_000) * 7919) % 50_257
 
 
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("name", "data", "fragments", "format"),
     [
@@ -109,6 +115,7 @@ def test_files_that_are_no_text_are_refused_and_read_when_it_is_said_what_they_a
     assert call("check", scenario, *corpus, f"--set=workload.format={format}") == (0, "")
 
 
+@pytest.mark.slow
 def test_tokens_of_gpt2_train_a_decoder_of_its_vocabulary(call: Call, scenario: str, tmp_path: Path) -> None:
     np.save(tmp_path / "train.npy", TOKENS.astype(np.uint16))
     decoder = "name: decoder, width: 8, depth: 1, heads: 1, hidden: 8, context: 8"
@@ -122,6 +129,7 @@ def test_tokens_of_gpt2_train_a_decoder_of_its_vocabulary(call: Call, scenario: 
     )
 
 
+@pytest.mark.slow
 def test_check_says_what_a_folder_leaves_out(scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "texts").mkdir()
     for i in range(9):

@@ -63,6 +63,7 @@ def test_ctrl_c_is_how_looking_on_ends(call: Call, meanwhile: Waiting, tmp_path:
     assert (status, errors) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_sweep_ends_with_its_last_run(call: Call, meanwhile: Waiting, tmp_path: Path) -> None:
     (tmp_path / "sweep.yaml").write_text("over: {seed: [0, 1]}")
     for folder in (tmp_path / "a", tmp_path / "b"):

@@ -34,6 +34,7 @@ def describe_timing(comparison):
     return " ".join(one.describe() for one in comparison.data.differences if one.condition is TIMING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "key"),
     [
@@ -72,6 +73,7 @@ def test_stored_retimings_do_not_erase_what_is_being_compared(write_run, tmp_pat
     assert any("network.latency" in note and "--retime" in note for note in comparison.cautions)
 
 
+@pytest.mark.slow
 def test_requested_settings_replace_the_stored_ones_in_every_table(tmp_path):
     request = {"overlap.policy": "fsdp", "network.collectives": "binomial_tree"}
     run = plan_run(tmp_path / "stored", "AdamW")
@@ -124,6 +126,7 @@ def test_changed_settings_print_the_required_bandwidths(write_run, monkeypatch, 
     assert printed == [needed] * is_printed
 
 
+@pytest.mark.slow
 def test_a_run_at_the_former_default_mfu_has_the_others_retimed_alike(tmp_path):
     plan_run(tmp_path, "AdamW", compute={"device": "h100", "mfu": 0.4})
     muon = plan_run(tmp_path, "Muon", 0.025, **H100)
@@ -141,7 +144,7 @@ def test_a_run_at_the_former_default_mfu_has_the_others_retimed_alike(tmp_path):
     )
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("mfu", "optimizer", "is_named"), [(0.5, "Muon", True), (0.4, "AdamW", False)])
 def test_a_chosen_or_compared_mfu_is_kept(tmp_path, mfu, optimizer, is_named):
     plan_run(tmp_path / "a", "AdamW", compute={"device": "h100", "mfu": mfu})

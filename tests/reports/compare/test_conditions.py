@@ -78,7 +78,8 @@ def collect_outputs(folder, capsys, monkeypatch, target):
     return data, outputs, names
 
 
-@pytest.mark.exhaustive(keep=["^(?!larger micro-batch)"])  # it has the condition of "more replicas"
+@pytest.mark.slow
+@pytest.mark.cover(ids=["^(?!larger micro-batch)"])  # it has the condition of "more replicas"
 @pytest.mark.parametrize(
     "advantage",
     [pytest.param(key, marks=[pytest.mark.slow] * (key not in ("larger model", "one hop"))) for key in ADVANTAGES],
@@ -146,6 +147,7 @@ def test_a_condition_is_the_subject_only_if_every_method_gets_each_value(batches
     assert [difference.condition for difference in find_differences(rivals)] == ([] if is_equal else [BATCH])
 
 
+@pytest.mark.slow
 def test_more_replicas_are_named_by_the_tokens_that_they_saw(tmp_path):
     base = {"steps": 2, "workload": {"name": "teacher", "batch": 4}, "optimizer": {"name": "sgd", "lr": 0.01}}
     runs = {}
@@ -163,6 +165,7 @@ def test_more_replicas_are_named_by_the_tokens_that_they_saw(tmp_path):
             (tmp_path / "two" / "summary.json").write_text(json.dumps(summary))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "quantity"),
     [
@@ -231,6 +234,7 @@ LONG_LINK = {
 }
 
 
+@pytest.mark.slow
 def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
     plan_run(tmp_path, "AdamW", **LONG_LINK)
     plan_run(tmp_path, "DiLoCo", optimizer="AdamW", schedule={"name": "diloco", "every": 2}, **LONG_LINK)
@@ -254,6 +258,7 @@ def test_an_outer_step_gets_as_many_connections_as_the_buckets(tmp_path):
     assert buckets > 2 * outer
 
 
+@pytest.mark.slow
 def test_connections_that_limit_nothing_are_neither_changed_nor_named(tmp_path):
     settings = {**LONG_LINK, "network.window": "1GB", **FUSED_DEVICE}
     plan_run(tmp_path, "AdamW", **settings)

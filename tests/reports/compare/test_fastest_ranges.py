@@ -78,6 +78,7 @@ def test_two_bandwidths_without_a_recording_widen_the_interval(write_run, tmp_pa
     assert f"700 Mbit/s ({crossover.low / 1e6:g} to" in state_conclusion(comparison)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rates", "ending"),
     [
@@ -108,6 +109,7 @@ def test_a_near_miss_is_shown_but_exported_as_never(write_run, tmp_path, floor, 
         assert (row["100 Mbit/s"], row["target"]) == ("never", "validation loss 1.073")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "target", "loss"),
     [

@@ -53,6 +53,7 @@ def test_ripples_that_tilt_the_tangents_leave_one_patch_that_never_falls(seed):
     assert patch.evaluate(build_terms(*links)) == pytest.approx(np.outer(seconds(*links), [1, 2]), rel=ACCURACY)
 
 
+@pytest.mark.slow
 def test_links_near_a_jump_have_no_time_instead_of_a_wrong_one():
     errors, simulations = measure_errors(lambda rate, latency: 1 + 1e9 / rate + np.where(rate < 1e9, 300, 50) * latency)
     assert np.nanmax(errors) < ACCURACY

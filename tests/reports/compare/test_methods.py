@@ -158,6 +158,7 @@ def test_a_reading_before_the_end_of_a_decay_is_uncertain(write_run, tmp_path, s
     assert comparison.decide_on("100 Mbit/s").is_tie == is_mid_schedule
 
 
+@pytest.mark.slow
 def test_a_training_that_was_repeated_at_other_bandwidths_is_one(write_run, tmp_path: Path) -> None:
     for name in ("adamw", "muon"):
         for rate in (1e7, 1e8, 1e9):

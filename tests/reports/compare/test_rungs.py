@@ -72,12 +72,14 @@ def test_each_size_is_timed_to_its_own_target(write_sizes, tmp_path):
         assert [*times[times["rung"] == f"width {width}"]["seconds"]] == [*alone["seconds"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("largest", "keys"), [(32, [SIZE]), (16, [SIZE, "workload.width"])])
 def test_a_setting_that_tells_rungs_of_one_size_apart_is_not_taken_for_the_size(write_sizes, tmp_path, largest, keys):
     write_sizes({**RATES, 32: RATES[16]}, parameters=lambda width: min(width, largest))
     assert [[*rung.position] for rung in split_rungs(find_runs([tmp_path]))] == [keys] * 3
 
 
+@pytest.mark.slow
 def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
     write_sizes(
         {8: {"AdamW": 0.01, "Dion": 0.005}, 16: {"AdamW": 0.01, "Dion": 0.02}, 32: {"AdamW": 0.01, "Dion": 0.04}}
@@ -148,6 +150,7 @@ def test_a_bound_is_neither_exported_nor_drawn_as_a_value(write_sizes, tmp_path)
     assert any(math.isnan(line.get_ydata()[0]) for line in axes.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "by"),
     [

@@ -74,6 +74,7 @@ def test_a_method_keeps_its_settings_and_its_multiple_of_the_batch(write_study):
     assert any("30 for Rival" in note for note in comparison.notes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("study", "sites", "caveat"),
     [
@@ -183,6 +184,7 @@ def test_the_function_imports_a_users_class_only_with_trust(write_study, tmp_pat
     assert "accumulate=7" in page.read_text()
 
 
+@pytest.mark.slow
 def test_a_loaded_study_is_planned_with_the_given_settings(write_study, tmp_path):
     write_study()
     comparison = simdist.load(tmp_path / "study").at_size("gpt2-124m", {"accumulate": 7}, sites=2)

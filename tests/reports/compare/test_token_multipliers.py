@@ -38,6 +38,7 @@ def test_curves_count_the_global_batch_and_average_seeds_geometrically(write_met
     assert measured["adamw"].by_seed == pytest.approx({0: 1, 1: 1})
 
 
+@pytest.mark.slow
 def test_budgets_are_measured_at_the_highest_loss_of_budget_one(write_method, tmp_path):
     (tmp_path / "study.yaml").write_text("{budgets: [0.5, 1, 2], base: {steps: 100}}")
     rates = {"adamw": [0.019, 0.021], "lion": [0.012, 0.012], "muon": [0.1, 0.1], "sgd": [0.001, 0.012]}

@@ -57,12 +57,14 @@ def test_the_text_and_the_page_open_with_what_one_replica_rules_out(folder, runs
     assert {*notes} <= {*data["notices"]}
 
 
+@pytest.mark.slow
 def test_the_ledger_confirms_the_explanation(folder):
     sent = compare([folder]).data.traffic["total"]
     assert sent["Thin"] > sent["Dense"]
     assert sent["Short"] / sent["Dense"] == pytest.approx(0.25, rel=0.02)
 
 
+@pytest.mark.slow
 def test_notes_on_the_engine_and_on_retimed_settings_are_left_out(runs):
     run = replace(runs["Dense"], changes={"compute.contention": 0})
     run.training_environment["notes"] += ["engine: is slow", "engine.chunk: has no effect"]

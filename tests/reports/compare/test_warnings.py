@@ -41,6 +41,7 @@ def told(*paths: Path) -> list[str]:
 # -- data and arithmetic ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_runs_that_match_need_no_notice(write_run, tmp_path: Path) -> None:
     for name in ("adamw", "muon"):
         write_run(name, optimizer=name, environment={"data_sha256": "ab" * 32, "arithmetic": EPYC}, status="done")
@@ -102,6 +103,7 @@ def test_plans_have_no_data_and_no_arithmetic(write_run, tmp_path: Path) -> None
     assert told(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
     for seed in range(9):
         write_run(str(seed), settings={"seed": seed}, cut=100, status="failed", val_every=10)
@@ -109,6 +111,7 @@ def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
     assert re.search(r"“AdamW, seed 5 \(failed .*\)” and 3 more", notice)
 
 
+@pytest.mark.slow
 def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_run("x/a", optimizer="adamw", environment={"arithmetic": EPYC})
     write_run("x/b", optimizer="muon", environment={"arithmetic": EPYC | {"torch": "1.0"}})
@@ -196,7 +199,7 @@ def test_a_run_that_ended_early_does_not_set_the_target(write_run, tmp_path: Pat
     assert compare([tmp_path]).target.loss == target
 
 
-@pytest.mark.limit(1)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("losses", [True, False], ids=["cut short", "without losses"])
 def test_without_a_final_loss_there_is_no_target(

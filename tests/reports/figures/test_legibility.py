@@ -46,7 +46,7 @@ def test_saved_figures_have_the_width_asked_for(write_run, tmp_path, call, monke
     assert re.search(rb"/MediaBox \[ 0 0 216 ", (tmp_path / "run/figures/time_split.pdf").read_bytes())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("name", ["time_vs_bandwidth", "pareto", "bytes_by_purpose"])
 def test_text_fits_a_column_at_a_legible_size(write_run, tmp_path, name):
     write_run("a", retimed=RATES, settings={"label": "a method with a name much too long for one line of the legend"})
@@ -62,6 +62,7 @@ def test_text_fits_a_column_at_a_legible_size(write_run, tmp_path, name):
     assert not any(one.overlaps(other) for one, other in combinations(boxes, 2))
 
 
+@pytest.mark.slow
 def test_pareto_has_two_panels_per_row_and_round_ticks(write_run, tmp_path):
     write_run("a", sent=2.37e6, retimed=RATES)
     write_run("b", optimizer="dion", sent=2.71e6, retimed=RATES)

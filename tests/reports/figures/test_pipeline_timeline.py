@@ -45,6 +45,7 @@ def list_passes(timeline, stage):
     return " ".join(dict.fromkeys(names))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["1f1b", "gpipe"])
 @pytest.mark.parametrize(("stages", "count", "steps"), [(2, 1, 1), (4, 6, 2), (5, 2, 9)])
 def test_equal_stages_on_a_free_network_idle_for_the_ideal_bubble(simulate, order, stages, count, steps):
@@ -71,6 +72,7 @@ def test_a_queued_message_starts_when_it_leaves(simulate):
     assert [span.end - span.start for span in sent] == pytest.approx([on_wire + 2 * latency] * 4)  # two hops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stages", "count", "steps"), [(8, 1, 40), (8, 1, 16), (3, 4, 4)])
 def test_an_unflushed_pipeline_is_shown_neither_filling_nor_draining(simulate, stages, count, steps):
     timeline = simulate(stages, count, "unflushed", steps)
@@ -85,6 +87,7 @@ def test_a_short_unflushed_run_is_shown_whole(simulate):
     assert (timeline.steady, timeline.steps, timeline.start) == (False, range(1, 4), 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency", [0.0, 0.05])
 def test_the_steady_state_stands_for_a_long_unflushed_run(latency):
     log, conditions = record_pipeline(4, 1, "unflushed", 60), build_conditions(4, latency=latency)

@@ -85,7 +85,8 @@ def test_the_target_line_is_labeled_and_unlike_any_method(figures) -> None:
     assert any(text.get_text().startswith("target") for text in axes.texts)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("name", "x", "y"),
     [
@@ -103,7 +104,7 @@ def test_axes_say_what_they_show_in_which_unit(figures, name: str, x: str, y: st
     assert axes.get_ylabel().startswith(y)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["loss_vs_steps", "loss_vs_bytes", "time_vs_bandwidth", "computing_vs_bandwidth"])
 def test_one_line_per_run_and_a_legend_entry_for_each(figures, name: str) -> None:
     figure = figures[name].figure
@@ -111,6 +112,7 @@ def test_one_line_per_run_and_a_legend_entry_for_each(figures, name: str) -> Non
     assert [text.get_text() for text in figure.legends[0].get_texts()][:2] == ["AdamW", "Dion"]
 
 
+@pytest.mark.slow
 def test_time_panels_are_low_middle_high_and_share_their_loss_axis(figures) -> None:
     axes = figures["loss_vs_time"].figure.axes
     assert [panel.get_title() for panel in axes] == ["10 Mbit/s", "1 Gbit/s", "10 Gbit/s"]
@@ -118,6 +120,7 @@ def test_time_panels_are_low_middle_high_and_share_their_loss_axis(figures) -> N
     assert figures["loss_vs_time"].figure.get_supxlabel().startswith("Simulated time (seconds")
 
 
+@pytest.mark.slow
 def test_bandwidth_ticks_read_as_rates(figures) -> None:
     figure = figures["time_vs_bandwidth"].figure
     figure.canvas.draw()
@@ -142,6 +145,7 @@ def test_speedup_equals_the_ratio_of_step_times(figures) -> None:
     assert dion.get_ydata() == pytest.approx((0.01 + 3.2e7 / rates) / (0.02 + 3.2e6 / rates))
 
 
+@pytest.mark.slow
 def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
     """One is first over a narrow strip at the left only, as wide as half of its long name."""
     for name, sent, computing in (("a name of many words, as people write them", 4e5, 0.3), ("b", 4e6, 0.01)):
@@ -228,6 +232,7 @@ def test_files_are_the_same_bytes_each_time(figures, write_run, tmp_path: Path) 
         assert b"dc:date" not in first[1].read_bytes()
 
 
+@pytest.mark.slow
 def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, tmp_path: Path) -> None:
     write_run(retimed=())
     figures = drawn_from(tmp_path)

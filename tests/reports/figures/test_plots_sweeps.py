@@ -38,6 +38,7 @@ def test_byte_figures_lead_with_the_slow_links(write_run, tmp_path):
     assert [bar.get_width() for bar in draw("bytes_by_purpose", tmp_path)[0].containers[0]] == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, None])
 def test_log_axes_show_totals_if_slow_link_bytes_are_zero_or_unknown(write_run, tmp_path, size):
     set_slow_bytes(write_run("a", optimizer="adamw"), 2e6)
@@ -46,7 +47,7 @@ def test_log_axes_show_totals_if_slow_link_bytes_are_zero_or_unknown(write_run, 
         assert draw(name, tmp_path)[0].get_xlabel().startswith("Total")
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
 @pytest.mark.parametrize("labeled", [False, True])
 @pytest.mark.parametrize(
     ("key", "values"),

@@ -91,6 +91,7 @@ def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
     check_focus(page)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_losses", [True, False])
 def test_the_page_switches_between_assumptions(write_run, tmp_path, page, monkeypatch, has_losses):

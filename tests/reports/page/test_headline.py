@@ -123,6 +123,7 @@ def test_no_lead_reads_as_a_factor_of_one(write_run, tmp_path, sent, lead):
     assert winners_table(compare([tmp_path])).texts[1][3].startswith(lead)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["Dion, rank 4", "Dion; tuned", "Dion and Muon"])
 @pytest.mark.parametrize("options", [{}, {"floor": 0.5, "sent": 1e5}, {"floor": 2.0}, {"sent": 2e6}])
 def test_a_label_that_reads_as_several_is_quoted(write_run, tmp_path, label, options):

@@ -72,6 +72,7 @@ def test_figures_left_out_and_unfinished_runs_are_mentioned(write_run, tmp_path:
     assert re.search(r"Not finished[^:]*: stopped", text)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unpainted")
 def test_hostile_names_are_escaped(write_run) -> None:
     run = write_run(optimizer="<script>alert(1)</script>")

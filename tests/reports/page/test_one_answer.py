@@ -73,7 +73,7 @@ def find_leaders(data, rate):
     return [label for one in data["fastest"] if one["from"] <= rate <= one["to"] for label in one["methods"]]
 
 
-@pytest.mark.exhaustive(keep=["2", "5"])  # with and without a shared target
+@pytest.mark.cover(1, ids=["2", "5"])  # with and without a shared target
 @pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed != 2)) for seed in range(8)])
 def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):

@@ -30,6 +30,7 @@ def events(workers: int, spans: int, steps: int = 2) -> Iterator[TraceEvent]:
             yield {"ph": "X", "ts": at * 1e6, "dur": 1e6, **look}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "spans"), [(1, 3), (3, 5), (64, 4), (20, MAX_SPANS // 4), (1, MAX_SPANS + 1)])
 def test_a_timeline_is_of_one_step_and_small(workers: int, spans: int) -> None:
     found = extract_timeline([*events(workers, spans)])

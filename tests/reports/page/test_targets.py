@@ -27,7 +27,8 @@ def find_fastest(comparison, tables):
     return min((name for name in times if None not in times[name]), key=lambda name: np.prod(times[name]))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("case", ["one site", "training loss", "accuracy", "budgets", "crashed", "own networks"])
 def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case):
     options = {"retimed": () if case == "own networks" else (1e7, 1e10), "val_every": 10 * (case != "training loss")}

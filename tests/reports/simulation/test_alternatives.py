@@ -46,6 +46,7 @@ def pair(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_each_alternative_equals_the_report_with_its_settings(pair):
     stated = build_comparison([pair], explained=True)
     assert {one.name: dict(one.changes) for one in stated.alternatives} == {
@@ -68,7 +69,8 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -98,12 +100,14 @@ def test_alternatives_follow_from_the_stated_assumptions(tmp_path, settings, exp
     assert list_changes(tmp_path) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "policy"), [(1, "ddp"), (2, "fsdp")])
 def test_methods_that_send_only_gradients_get_the_overlap_of_pytorch(tmp_path, shards, policy):
     plan_run(tmp_path, "AdamW", **{"network.site_size": shards, "mesh.shards": shards, "overlap": "none"})
     assert list_changes(tmp_path)["with overlap"] == {"overlap.policy": policy}
 
 
+@pytest.mark.slow
 def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
     for policy in ("none", "fsdp"):
         plan_run(tmp_path / policy, "AdamW", **{"overlap.policy": policy})
@@ -111,7 +115,7 @@ def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     plan_pair(tmp_path)
     grid = {"overlap.policy": ["dataflow", "none"]}
@@ -132,6 +136,7 @@ def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     assert "Not tested with 2 more" in conclusion
 
 
+@pytest.mark.slow
 def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
     write_run("a", retimed=RATES)
     write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
@@ -141,6 +146,8 @@ def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
     assert "hold" not in data["conclusion"]
 
 
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("flop_seconds", "sentence"),
     [
@@ -199,6 +206,7 @@ def test_runs_on_their_own_bandwidths_have_a_winner_only_for_a_given_target(writ
     assert (winner.labels, math.isnan(winner.low)) == (("Dion",), True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [{"sent": 1e5}, {"flop_seconds": 0.02}])
 def test_breaking_a_tie_overturns_nothing(write_run, tmp_path, other):
     for folder, options in (("stated", {}), ("varied", other)):
@@ -207,6 +215,7 @@ def test_breaking_a_tie_overturns_nothing(write_run, tmp_path, other):
     assert winners_hold(compare([tmp_path / "stated"]), compare([tmp_path / "varied"]))
 
 
+@pytest.mark.slow
 def test_estimates_of_an_event_driven_run_follow_its_retimings(tmp_path, monkeypatch):
     monkeypatch.setattr(event_step_times, "SIMULATED_REQUESTS", 40)
     scenario = configure("gossip", steps=24, mesh={"replicas": 4, "shards": 1}, compute={"speeds": {0: 0.5}})

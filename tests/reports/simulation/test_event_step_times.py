@@ -48,7 +48,7 @@ def test_gossip_reaches_a_utilization_at_the_tabulated_bandwidth(tmp_path: Path)
     assert row.curve[needed] == pytest.approx(above.step_seconds, rel=1e-12)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     "schedule",
     [

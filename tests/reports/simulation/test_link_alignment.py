@@ -13,7 +13,8 @@ from tests.reports.page.planned_runs import plan_run
 SMALL_DDP = DDP(bucket=4096, first_bucket=4096)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("policies", "shards", "expected", "note"),
     [

@@ -76,6 +76,7 @@ def draw_links(seed, count):
     return (10 ** np.random.default_rng(seed).uniform([6, -4], [10, -0.7], (count, 2))).tolist()
 
 
+@pytest.mark.slow
 def test_interpolated_times_match_retimings(runs, comparison):
     for rate, latency in draw_links(0, 3):
         for label, times in comparison.link_map.methods.items():
@@ -91,6 +92,7 @@ def test_curves_match_retimings_between_their_bandwidths_at_any_target(runs, com
             assert interpolate_seconds(curve, [rate])[0] == pytest.approx(expected, rel=RESOLUTION)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AdamW", "Orth-Dion"])
 def test_shortcuts_change_only_the_rounding_of_times(comparison, name):
     run = comparison.first_runs[name]
@@ -109,7 +111,7 @@ def test_the_long_latency_has_its_own_buckets(runs, comparison):
         assert curve[1e8] == pytest.approx(retime(runs[label], 1e8, 0.03), rel=2e-3)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("is_link", [True, False])
 @pytest.mark.parametrize("fixed", [{"overlap.buckets": 8}, {}])
 def test_a_fixed_number_of_buckets_stays(runs, folder, tmp_path, is_link, fixed):
@@ -150,6 +152,7 @@ def test_the_summary_is_short_and_its_first_caveat_is_the_scale(comparison, caps
         assert ["Bottleneck" in printed, "Mesh:" in printed] == [verbose, verbose]
 
 
+@pytest.mark.slow
 def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monkeypatch):
     limits = []
 
@@ -169,6 +172,7 @@ def test_an_irregular_time_gets_the_work_that_the_others_leave(comparison, monke
     assert limits == [160, 40]
 
 
+@pytest.mark.slow
 def test_runs_that_cost_too_much_get_no_map(comparison, monkeypatch):
     monkeypatch.setattr(link_map, "MAX_WORK", 1000)
     limited = add_link_map(replace(comparison, link_map=None))

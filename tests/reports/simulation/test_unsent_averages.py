@@ -31,8 +31,8 @@ def forget_drift(run):
     return replace(run, steps={**run.steps, "scored_drift": np.full(len(run.steps["step"]), np.nan)})
 
 
-@pytest.mark.sample(3)
-@pytest.mark.limit(12)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", CASES)
 def test_no_schedule_reaches_the_score_of_unequal_replicas_for_free(name, tmp_path):
     run = train(name, tmp_path).record
@@ -72,6 +72,7 @@ class OwnMuLoCo(MuLoCo):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [3, 4])
 @pytest.mark.parametrize(
     ("schedule", "size"),
@@ -104,6 +105,7 @@ def test_every_time_to_a_validation_loss_includes_the_exchange(tmp_path):
     assert time_to_loss(run.steps, 1e9, "training") == trained.steps.simulated_seconds[0]
 
 
+@pytest.mark.slow
 def test_frozen_parameters_are_not_exchanged(tmp_path):
     run = train("gossip", tmp_path, steps=1, workload=describe_module("Frozen"))
     trained = sum(x.numel() for x in streamed_models.Frozen().parameters() if x.requires_grad)

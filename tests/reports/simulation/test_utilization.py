@@ -84,6 +84,7 @@ def computing(folder: Path, *purposes: str) -> float:
 # -- the search --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(half=st.floats(4.0, 14.0), useful=st.floats(0.1, 1.0), free=st.floats(1.0, 1.5), steep=st.floats(0.5, 3.0))
 def test_search_finds_the_minimum_bandwidth_within_one_percent(
     half: float, useful: float, free: float, steep: float
@@ -120,6 +121,7 @@ def test_search_matches_the_documented_example() -> None:
     assert found.within[0.25] == pytest.approx(8e9, rel=SEARCH_TOLERANCE - 1)
 
 
+@pytest.mark.slow
 @given(dip=st.integers(8, 20))
 def test_search_returns_the_last_crossing_of_a_non_monotonic_curve(dip: int) -> None:
     def seconds(bandwidth: float) -> float:
@@ -185,6 +187,7 @@ NETWORKS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_retiming_at_the_required_bandwidth_meets_the_target(name: str, tmp_path: Path) -> None:
@@ -211,7 +214,7 @@ def test_retiming_at_the_required_bandwidth_meets_the_target(name: str, tmp_path
 
 
 # with plans chosen anew for each bandwidth it takes several times as long
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*(name for name in NETWORKS if name != "auto"), pytest.param("auto", marks=SLOW)])
 def test_optimizer_compute_never_lowers_the_required_bandwidth(name: str, tmp_path: Path) -> None:
@@ -235,7 +238,7 @@ def test_optimizer_compute_never_lowers_the_required_bandwidth(name: str, tmp_pa
     assert set(before.needed.values()) == {None}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 def test_redundant_muon_compute_does_not_count_as_utilization(tmp_path: Path) -> None:
     """Every worker repeats Muon's Newton-Schulz on gathered matrices: the same model, and twice AdamW's step.

@@ -30,6 +30,7 @@ def four(write_run, tmp_path: Path) -> Comparison:
     return compare([tmp_path], target=2.0)
 
 
+@pytest.mark.slow
 def test_factors_are_those_of_the_closed_form(four: Comparison) -> None:
     table = baseline_table(four)
     assert [row[0] for row in table.rows] == ["bf16", "one", "twin"]
@@ -74,11 +75,13 @@ def test_where_nobody_wins_it_is_told_who_may(four: Comparison) -> None:
     assert "tie: one or twin" in [text.get_text() for text in figure.axes[0].texts]
 
 
+@pytest.mark.slow
 def test_a_method_keeps_its_look_where_others_are_left_out(four: Comparison, tmp_path: Path) -> None:
     alone = compare([tmp_path / "fp320", tmp_path / "twin0"])
     assert assign_styles(alone) == {label: assign_styles(four)[label] for label in ("fp32", "twin")}
 
 
+@pytest.mark.slow
 def test_labels_of_close_crossovers_do_not_cover_each_other(write_run, tmp_path: Path) -> None:
     """First c, from 1 Gbit/s on b, from 1.2 Gbit/s on a."""
     b = 0.01 + 4e6 / 1.2e9

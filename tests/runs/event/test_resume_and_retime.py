@@ -70,6 +70,7 @@ def test_a_new_price_is_that_of_a_full_run(call: Call, tmp_path: Path, schedule:
     assert slow["ledger_sha256"] == summaries[0]["ledger_sha256"]
 
 
+@pytest.mark.slow
 def test_who_takes_what_comes_first_is_not_priced_again(call: Call, tmp_path: Path) -> None:
     file = written(tmp_path, settings("async_server"))
     assert call("run", file, "--quiet", "--out", "run")[0] == 0
@@ -79,6 +80,7 @@ def test_who_takes_what_comes_first_is_not_priced_again(call: Call, tmp_path: Pa
     assert "simdist run run/scenario.yaml --set network.KEY=VALUE" in news.replace("\n", " ")
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_from_every_checkpoint_on_to_the_same_bits(call: Call, tmp_path: Path, schedule: str) -> None:
@@ -132,6 +134,7 @@ def test_actors_go_on_where_one_process_was_and_back(call: Call, tmp_path: Path)
         assert summary(cut)["params_sha256"] == summary(tmp_path / "whole")["params_sha256"]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("speeds", ["{1: 0.3, 3: 1.7}", "{0: 0.001}"], ids=["as it was", "far slower"])
 def test_a_checkpoint_may_fall_anywhere(

@@ -29,6 +29,7 @@ def train(tmp_path):
     return train
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("steps", "every", "changes", "repeats"),
     [

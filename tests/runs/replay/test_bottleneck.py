@@ -59,6 +59,8 @@ def replays(monkeypatch):
     return last_steps
 
 
+@pytest.mark.slow
+@pytest.mark.cover(12)
 @pytest.mark.parametrize("is_lockstep", [True, False])
 @pytest.mark.parametrize(
     ("computing", "rate", "limit", "names_latency"),
@@ -126,6 +128,7 @@ def test_a_run_without_transfers_names_no_link():
     assert (found.limit, found.link, found.shares) == ("compute", None, {"compute": 1.0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cap", "limit"), [(0.1, "window"), (0.9, "window"), (1.1, "bandwidth"), (10, "bandwidth")])
 def test_the_tighter_of_window_and_link_rate_gets_their_joint_share(cap, limit):
     # The round trip is 40 ms, so 5 MB in flight fill the link.
@@ -154,6 +157,7 @@ def test_a_larger_nccl_buffer_carries_proportionally_more_per_round_trip():
         assert seconds == pytest.approx(0.06 * 1000 * MB / (2 * buffer), rel=0.02)
 
 
+@pytest.mark.slow
 def test_two_equal_limits_do_not_pass_their_share_to_a_slower_link_with_little_traffic():
     # The window allows 1 Gbit/s within a site too.
     sites = {"island_size": 2, "island_bandwidth": 1e9, "island_latency": "5ms", "window": 2_500_000}
@@ -163,6 +167,7 @@ def test_two_equal_limits_do_not_pass_their_share_to_a_slower_link_with_little_t
     assert found.shares[found.limit] > 0.95
 
 
+@pytest.mark.slow
 def test_nccl_s_fixed_cost_per_collective_counts_as_latency():
     conditions = build_conditions({"bandwidth": 1e12, "latency": 0, "collectives": "nccl"})
     found = find([(compute(1e-3), *[all_reduce(8)] * 100)], conditions)
@@ -170,6 +175,7 @@ def test_nccl_s_fixed_cost_per_collective_counts_as_latency():
     assert found.shares["latency"] == pytest.approx(1 - found.shares["compute"], abs=1e-3)
 
 
+@pytest.mark.slow
 def test_latency_is_not_credited_with_another_choice_of_protocol():
     # NCCL does not see the rate of long links, and sends twice the bytes of a small message over them.
     network = {"topology": "sites", "site_size": 1, "bandwidth": 1e6, "latency": "1ms", "collectives": "nccl"}
@@ -181,6 +187,7 @@ def test_latency_is_not_credited_with_another_choice_of_protocol():
     assert found.shares["latency"] < 0.001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("network", "setting", "count"),
     [
@@ -195,6 +202,7 @@ def test_the_latency_that_costs_most_is_named_with_the_collectives_that_cross_it
     assert (found.limit, found.latency.setting, found.latency.transfers) == ("latency", setting, count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lockstep", [True, False])
 def test_fused_collectives_count_once(is_lockstep):
     step = (all_reduce(8, tensor="a") + all_reduce(8, tensor="b"), all_reduce(8))
@@ -220,6 +228,7 @@ def test_the_links_of_a_file_have_a_bottleneck(rate, latency, limit, tmp_path):
     assert found.shares[limit] > 0.99
 
 
+@pytest.mark.slow
 def test_an_outage_counts_for_its_links():
     conditions = build_conditions({"latency": 0, "outages": [{"link": "*", "start": 0.5, "duration": 9.5}]})
     found = find([(compute(1.0), all_reduce(8))], conditions)
@@ -232,6 +241,7 @@ def test_a_slow_worker_is_waited_for():
     assert (found.limit, found.shares["waiting"]) == ("waiting", pytest.approx(1.5 / 4, abs=0.01))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lockstep", [True, False])
 def test_only_the_first_period_is_replayed_on_other_networks(is_lockstep, replays):
     local = (compute(0.01),)
@@ -244,12 +254,14 @@ def test_only_the_first_period_is_replayed_on_other_networks(is_lockstep, replay
     assert "1 collective per step waits for it, up to 10" in found.describe()
 
 
+@pytest.mark.slow
 def test_a_warm_up_does_not_stand_for_the_later_steps():
     steps = [(all_reduce(10 * MB),)] * 5 + [(all_reduce(8),) * 10] * 200
     found = find(steps, build_conditions({"bandwidth": 1e9, "latency": "1ms"}))
     assert (found.limit, found.shares["latency"]) == ("latency", pytest.approx(8.02 / 8.42, abs=0.02))
 
 
+@pytest.mark.slow
 def test_steps_count_as_the_summary_says():
     steps = [(all_reduce(100 * MB),), (all_reduce(8),), (all_reduce(100 * MB),)]
     conditions = build_conditions({"latency": "1ms"})
@@ -261,6 +273,7 @@ def test_steps_count_as_the_summary_says():
     assert find(steps, conditions, {"repetition": repetition}).shares["latency"] == pytest.approx(0.8, abs=0.02)
 
 
+@pytest.mark.slow
 def test_networks_share_their_replays_but_not_their_results(replays):
     recording = open_recording([(compute(0.01), all_reduce(100 * MB))])
     base = build_conditions({"latency": "1us"})
@@ -272,6 +285,8 @@ def test_networks_share_their_replays_but_not_their_results(replays):
     assert found == [BottleneckFinder(recording).find(override(base, change)) for change in changes]
 
 
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @pytest.mark.parametrize("name", SAMPLES)
 def test_a_named_limit_is_in_use_and_explains_the_step(name):
     rng = random.Random(name)

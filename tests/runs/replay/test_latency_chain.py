@@ -41,7 +41,8 @@ def measure(method, policy, shards, replicas=2, one_hop=True, is_lockstep=True):
     return estimate.bottleneck.latency, (longer - estimate.step_seconds) / LATENCY
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
+@pytest.mark.cover(7)
 @pytest.mark.parametrize("policy", ["none", "fsdp", "dataflow"])
 @pytest.mark.parametrize("index", range(len(METHODS)))
 def test_a_step_grows_by_one_latency_for_each_counted_wait(index, policy):
@@ -52,6 +53,7 @@ def test_a_step_grows_by_one_latency_for_each_counted_wait(index, policy):
     assert latency.describe_transfers() == latency._replace(latencies=None).describe_transfers()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 4])
 def test_the_rounds_of_a_ring_are_stated(replicas):
     latency, growth = measure({"overlap.communicators": None}, "dataflow", 1, replicas, one_hop=False)

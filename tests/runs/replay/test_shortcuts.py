@@ -132,7 +132,8 @@ def check_same_plan(scenario):
     assert quick.memory.to_dict() == every_snapshot.to_dict()
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("seed", range(16))
 def test_plans_with_equal_and_unequal_blocks_and_sites_match_the_full_simulation(seed):
     check_same_plan(draw_scenario(seed, staged=False))
@@ -152,13 +153,15 @@ def test_omitted_micro_batches_lose_the_same_time_to_the_kernels_of_collectives(
     check_same_plan(scenario)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_pipelines_match_the_full_simulation(seed):
     check_same_plan(draw_scenario(seed, staged=True))
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("seed", range(16))
 def test_sections_that_networks_share_match_the_full_simulation(seed):
     rng = random.Random(seed)
@@ -209,6 +212,7 @@ def count_work(monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync", ["last", "every"])
 def test_work_does_not_grow_with_micro_batches(count_work, sync):
     few, many = (count_work(accumulate=count, accumulate_sync=sync, wire__params="fp32") for count in (8, 200))
@@ -221,6 +225,7 @@ def test_work_of_a_pipeline_grows_with_neither_micro_batches_nor_replicas(count_
     assert count_work(mesh__stages=2, mesh__replicas=4, accumulate=300)["submit_step"] < 1.5 * small["submit_step"]
 
 
+@pytest.mark.slow
 def test_diloco_with_accumulation_has_the_flops_of_all_micro_batches():
     diloco = {"mesh__replicas": 2, "schedule": {"name": "diloco", "every": 100}}
     one, many = (plan(build_scenario(**diloco, accumulate=count)) for count in (1, 16))
@@ -261,6 +266,7 @@ def describe_script(network, workers):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_concurrent_collectives_of_a_script_match_the_full_simulation(seed):
     rng = random.Random(seed)

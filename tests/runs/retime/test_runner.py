@@ -128,6 +128,7 @@ CHANGES: list[dict[str, Any]] = [
 PLACES = [(optimizer, (STAR, ISLANDS)[at % 2]) for at, optimizer in enumerate(OPTIMIZERS)]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_the_same_network_gives_the_run_s_own_times(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
@@ -137,13 +138,14 @@ def test_the_same_network_gives_the_run_s_own_times(folders: Folders, optimizer:
     assert all(value > 0 for name in TIMES for value in steps[name])
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_another_bandwidth(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
     check(folders, scenario(optimizer, network), CHANGES[0] if network is STAR else CHANGES[1])
 
 
-@pytest.mark.limit(4)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", CHANGES, ids=" ".join)
 def test_everything_that_decides_seconds(folders: Folders, changes: dict[str, Any]) -> None:
@@ -153,6 +155,7 @@ def test_everything_that_decides_seconds(folders: Folders, changes: dict[str, An
     check(folders, chosen, changes)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "network"), PLACES, ids=list(OPTIMIZERS))
 def test_another_topology(folders: Folders, optimizer: str, network: dict[str, Any]) -> None:
@@ -223,6 +226,7 @@ def test_many_networks_at_once_get_no_time_line_each(folders: Folders, capsys: p
         assert ("No trace.json" in capsys.readouterr().out) == (count > MAX_TRACED_NETWORKS)
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_version_gets_the_new_columns(folders: Folders, tmp_path: Path) -> None:
     chosen = scenario("adamw", STAR)
     copy, out = tmp_path / "run", folders.fresh()
@@ -267,7 +271,7 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: Any) -> str:
     return message
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "fragments"),
     [
@@ -295,7 +299,7 @@ def test_bad_keys(
     assert not out.exists()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [None, "3Mbit/s"])
 def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     folders: Folders, tmp_path: Path, rate: str | None
@@ -313,6 +317,7 @@ def test_runs_of_before_hosts_had_two_bandwidths_take_the_same_seconds(
     same(retimed, full)
 
 
+@pytest.mark.slow
 def test_runs_of_before_nccl_saw_the_network_can_be_re_timed(folders: Folders, tmp_path: Path) -> None:
     full = folders.run(scenario("adamw", {**STAR, "collectives": "nccl(gpu=a100)"}))
     old = shutil.copytree(full, tmp_path / "old")

@@ -59,11 +59,13 @@ def scenario(tmp_path: Path) -> str:
     return str(file)
 
 
+@pytest.mark.slow
 def test_the_scenario_itself_is_good(call: Call, scenario: str) -> None:
     assert call("check", scenario) == (0, "")
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
+@pytest.mark.cover(53)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -147,6 +149,7 @@ def test_bad_values(call: Call, scenario: str, changes: list[str], fragments: li
     expect(call("check", scenario, *(f"--set={change}" for change in changes)), *fragments)
 
 
+@pytest.mark.slow
 def test_several_problems_are_told_at_once(call: Call, scenario: str) -> None:
     answer = call("check", scenario, "--set=steps=0", "--set=optimizer.ranc=3", "--set=dtype=int")
     expect(answer, "steps: got 0", "optimizer.ranc: got an unknown key", "dtype: got 'int'")
@@ -201,6 +204,7 @@ def test_missing_files(call: Call, tmp_path: Path) -> None:
     expect(call("run", str(tmp_path / "scenario.json")), "scenario.json", "(.py)", "(.yaml)")
 
 
+@pytest.mark.slow
 def test_bad_corpora(call: Call, scenario: str, tmp_path: Path) -> None:
     missing, empty, short = tmp_path / "missing.txt", tmp_path / "empty.txt", tmp_path / "short.txt"
     empty.write_text("")
@@ -220,6 +224,7 @@ def network_file(path: Path, nodes: list[str], edges: list[tuple[str, str]]) -> 
     return path
 
 
+@pytest.mark.slow
 def test_networks_that_do_not_join_the_workers(call: Call, scenario: str, tmp_path: Path) -> None:
     hosts = [f"worker{i}" for i in range(4)]
     file = network_file(tmp_path / "apart.json", hosts, [("worker0", "worker1"), ("worker2", "worker3")])
@@ -231,12 +236,14 @@ def test_networks_that_do_not_join_the_workers(call: Call, scenario: str, tmp_pa
     expect(call("check", scenario, *on_file), "apart.json", "does not exist")
 
 
+@pytest.mark.slow
 def test_cuda_where_there_is_none(call: Call, scenario: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert call("check", scenario, "--set=engine.device=cuda") == (0, "")
     expect(call("run", scenario, "--set=engine.device=cuda"), "engine.device: got 'cuda'", "expected 'cpu'")
 
 
+@pytest.mark.slow
 def test_stacked_engines_reject_schedules_that_depend_on_timing(call: Call, scenario: str, tmp_path: Path) -> None:
     file = tmp_path / "irregular.py"
     file.write_text(
@@ -277,6 +284,7 @@ def test_a_package_of_an_extra_names_the_extra(monkeypatch: pytest.MonkeyPatch) 
         Scenario.from_dict({"workload": "teacher", "optimizer": {"name": "pytorch_optimizer:Lion", "lr": 0.1}})
 
 
+@pytest.mark.slow
 def test_what_is_expected_is_always_said() -> None:
     """Where nothing is registered, a list of names would be empty."""
     with pytest.raises(InputError, match=r"model 'abc'; expected module:Name .*file.py:Name"):

@@ -187,7 +187,8 @@ def test_documented_table_is_current():
     assert "does not list" not in page, "a built-in schedule gives its own reason"
 
 
-@pytest.mark.sample(40)
+@pytest.mark.slow(quick=40)
+@pytest.mark.cover(93)
 @pytest.mark.parametrize(
     ("name", "feature"), [(name, feature) for name in BASES for feature in list_unsupported(BASES[name].schedule)]
 )
@@ -217,6 +218,7 @@ def test_several_conflicts_are_reported_together():
     assert {line.partition(":")[0] for line in str(caught.value).splitlines()} == {"evaluation.of", "evaluation.ema"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, cls in schedules.items() if "membership" not in cls.model_fields])
 def test_membership_under_a_fixed_group_gets_a_reason(name):
     with pytest.raises(InputError, match=r"schedule.membership: got events .* schedule.membership=null"):
@@ -244,6 +246,7 @@ def test_misspelled_conflict_is_rejected():
         list_unsupported(Misspelled())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "value"), [("accumulate_sync", "every"), ("precision.param_dtype", "float32")])
 def test_redundant_setting_gets_a_note_and_changes_nothing(key, value, tmp_path):
     base = configure("every_step", dtype="float32", steps=2)
@@ -259,6 +262,7 @@ def build_notes(scenario):
     return build_job(scenario, load_task(scenario)).notes
 
 
+@pytest.mark.slow
 def test_gossip_on_a_complete_graph_compresses_shards_like_local_sgd(tmp_path):
     methods = ({"name": "gossip", "graph": "complete", "order": "adapt_combine"}, {"name": "local_sgd", "every": 1})
     scenarios = [configure("gossip", steps=3, schedule=x, compression={"shards": FEEDBACK}) for x in methods]
@@ -267,7 +271,7 @@ def test_gossip_on_a_complete_graph_compresses_shards_like_local_sgd(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.limit(1)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", [name for name, cls in schedules.items() if "compression.shards" in cls.trains])
 def test_peers_that_compress_shards_resume_exactly_and_send_the_planned_bytes(name, tmp_path):
     scenario = configure(name, steps=4, compression={"shards": {**FEEDBACK, "codec": "int8"}})

@@ -44,7 +44,7 @@ def make_scenario(optimizer="adamw", **settings):
     return override(Scenario(steps=2, workload=MODEL, optimizer=section), settings)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("seed", range(8))
 def test_bare_settings_template_and_plan_agree_on_drawn_comparisons(seed, tmp_path, monkeypatch):
     draw = random.Random(seed)

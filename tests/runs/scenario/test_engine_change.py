@@ -9,6 +9,7 @@ COMMON = {"deterministic": True, "lockstep": False, "streaming": False, "other_a
 STACKED_ACTORS = {"name": "ray", "actors": 2, "block": "stacked", "chunk": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "dropped"),
     [

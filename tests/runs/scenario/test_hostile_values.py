@@ -43,7 +43,8 @@ def keys(scenario: str) -> list[str]:
     return list(keys_of(load_scenario(scenario)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("value", HOSTILE, ids=lambda value: f"{value[:12]}-{len(value)}")
 @pytest.mark.filterwarnings("ignore:network.host_.* has no effect:UserWarning")
 def test_every_key_takes_a_value_or_refuses_it(scenario: str, keys: list[str], value: str) -> None:
@@ -91,7 +92,7 @@ UNFOLDING = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(("text", "message"), UNFOLDING.values(), ids=list(UNFOLDING))
 def test_yaml_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "hostile.yaml"
@@ -118,7 +119,7 @@ def test_json_unfolds_within_bounds(call: Call, scenario: str, tmp_path: Path, t
     expect(call("check", scenario, "--set=network.topology=file", path), "net.json", message)
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -182,7 +183,7 @@ READERS = (
 )
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("reader", READERS)
 def test_what_is_no_regular_file_is_never_waited_for(call: Call, scenario: str, tmp_path: Path, reader: str) -> None:
     suffix = ".py" if reader.endswith(":Name") else ".yaml"
@@ -200,6 +201,7 @@ def test_a_pipe_is_no_scenario(call: Call, tmp_path: Path, suffix: str) -> None:
     expect(call("check", str(tmp_path / f"pipe{suffix}")), "not a regular file")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", READERS[:-1])
 def test_files_larger_than_the_memory_are_not_read(call: Call, scenario: str, tmp_path: Path, reader: str) -> None:
     with (tmp_path / "large.yaml").open("wb") as file:
@@ -215,6 +217,7 @@ def npy(shape: str, descr: str = "'<u2'") -> bytes:
     return b"\x93NUMPY\x01\x00" + len(header).to_bytes(2, "little") + header + bytes(1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

@@ -70,7 +70,7 @@ def times(folder: Path) -> dict[str, float]:
     )
 
 
-@pytest.mark.limit(10)
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLES)
 def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
@@ -101,6 +101,7 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
         assert "individual rates" in drawn["loss_vs_time"].caption
 
 
+@pytest.mark.cover(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ELSEWHERE)
 def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -158,6 +159,7 @@ def test_a_file_s_links_are_made_faster_by_the_same_factor(tmp_path: Path, capsy
     assert seconds <= 1.25 * row.ideal_seconds
 
 
+@pytest.mark.slow
 def test_a_run_says_that_its_bandwidth_is_of_no_link(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     topology: Topology = SAMPLES["wan"].topology
     recorded(tmp_path / "plain", SAMPLES["wan"])
@@ -166,6 +168,7 @@ def test_a_run_says_that_its_bandwidth_is_of_no_link(tmp_path: Path, capsys: pyt
     assert re.search("network.bandwidth: 2Mbit/s .*network.bandwidths", " ".join(capsys.readouterr().err.split()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLES)
 def test_speed_is_that_of_every_link(name: str) -> None:
     sample = SAMPLES[name]
@@ -179,6 +182,7 @@ def test_all_that_gives_links_a_rate_is_known_by_its_type() -> None:
     assert get_other_rate_settings(network) == {"upload": 1e9, "global_bandwidth": 5e9}
 
 
+@pytest.mark.slow
 def test_latencies_that_no_link_follows_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     matrix = ((None, "20ms"), ("20ms", None))
     folder = recorded(tmp_path / "run", Sample(Wan(regions={"a": 2, "b": 2}, latencies=matrix), 4))
@@ -212,6 +216,7 @@ def test_a_file_s_links_are_not_capped_by_the_network_before(tmp_path: Path) -> 
     assert {data["bandwidth"] for *_, data in limited.graph(2).edges(data=True)} == {1e6}
 
 
+@pytest.mark.slow
 def test_a_number_without_its_unit_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     matrix = ((None, 400), (400, None))
     asked = {

@@ -17,7 +17,7 @@ FOUR = [f"host{number}" for number in range(4)]
 LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -104,7 +104,8 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
     expect(call("check", scenario, *(f"--set={change}" for change in changes)), *fragments)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("members", [3, 5, 6, 7])
 @pytest.mark.parametrize("plan", ["halving_doubling", "recursive_doubling", "double_binary_tree", "two_level", "auto"])
 def test_plans_handle_any_number_of_members(call: Call, scenario: str, plan: str, members: int) -> None:
@@ -127,11 +128,12 @@ def chain(*changed: dict[str, Any]) -> list[dict[str, Any]]:
     return [link | change for link, change in zip(links, [*changed, *[{}] * 3], strict=False)]
 
 
+@pytest.mark.slow
 def test_a_good_graph(call: Call, scenario: str, tmp_path: Path) -> None:
     assert call("check", scenario, *graph_file(tmp_path / "good.json", chain())) == (0, "")
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edges", "fragments"),
     [
@@ -153,6 +155,7 @@ def test_bad_graphs(
     expect(call("check", scenario, *graph_file(tmp_path / "graph.json", edges)), *fragments)
 
 
+@pytest.mark.slow
 def test_a_link_to_nowhere(call: Call, scenario: str, tmp_path: Path) -> None:
     status, message = call("check", scenario, *graph_file(tmp_path / "graph.json", chain({"target": "host9"})))
     assert status == 2
@@ -160,6 +163,7 @@ def test_a_link_to_nowhere(call: Call, scenario: str, tmp_path: Path) -> None:
     assert "Did you mean 'host3'?" in message
 
 
+@pytest.mark.slow
 def test_a_half_duplex_link_has_one_bandwidth(call: Call, scenario: str, tmp_path: Path) -> None:
     back = [
         {"source": link["target"], "target": link["source"], **LINK, "bandwidth": "2Gbit/s", "duplex": "half"}
@@ -172,6 +176,7 @@ def test_a_half_duplex_link_has_one_bandwidth(call: Call, scenario: str, tmp_pat
     expect(call("check", scenario, *options), "half-duplex", "one bandwidth", "2e+09")
 
 
+@pytest.mark.slow
 def test_one_way_streets(call: Call, scenario: str, tmp_path: Path) -> None:
     file = tmp_path / "graph.json"
     options = graph_file(file, chain())
@@ -182,7 +187,7 @@ def test_one_way_streets(call: Call, scenario: str, tmp_path: Path) -> None:
 # -- traces -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "fragments"),
     [
@@ -208,6 +213,7 @@ def test_bad_traces(call: Call, scenario: str, tmp_path: Path, text: str, fragme
     expect(call("check", scenario, f"--set=network.trace={{path: {file}}}"), "trace.csv", *fragments)
 
 
+@pytest.mark.slow
 def test_a_trace_that_is_no_table(call: Call, scenario: str, tmp_path: Path) -> None:
     file = tmp_path / "trace.csv"
     file.write_bytes(b"\xff\xfe\x00\x01\x02")

@@ -34,7 +34,8 @@ CHANGES = [
 ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("change", CHANGES)
 def test_relative_paths_hold_in_other_folders(
     call: Call, scenario: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str

@@ -112,6 +112,7 @@ def test_yaml_writes_what_it_reads(data: Any) -> None:
     assert parse_yaml(dump_yaml(data), "a test") == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["1e-3", "no", "010", "1:30", "2020-01-01", "~", "null", "=", "0x1F", "1_000"])
 def test_yaml_quotes_texts_that_look_like_something_else(text: str) -> None:
     import yaml
@@ -136,6 +137,7 @@ def scenario():
 """
 
 
+@pytest.mark.slow
 def test_a_users_class_is_found_again_from_the_saved_scenario(tmp_path: Path) -> None:
     file = tmp_path / "mine.py"
     file.write_text(USER_CLASSES)
@@ -174,6 +176,7 @@ def test_numbers_in_exponent_notation_are_numbers() -> None:
     }
 
 
+@pytest.mark.slow
 def test_overrides_do_not_depend_on_their_order(small: Scenario) -> None:
     texts = ["optimizer.lr=0.5", "optimizer.name=orth_dion", "optimizer.rank=4", "network.topology=two-level"]
     results = [override(small, parse_set(order)) for order in itertools.permutations(texts)]
@@ -210,6 +213,7 @@ def test_another_device_drops_the_old_peak(small: Scenario) -> None:
     assert a100.compute == ComputeSettings(device="a100", speeds={2: 0.5})
 
 
+@pytest.mark.slow
 def test_sweeps_are_read_from_both_kinds_of_files(tmp_path: Path, small: Scenario) -> None:
     sweep = Sweep(base=small, over={"optimizer.lr": [1e-5, 0.1], "optimizer": [OrthDion(lr=0.5, rank=4), "muon"]})
     (tmp_path / "sweep.yaml").write_text(sweep.to_yaml())

@@ -38,6 +38,7 @@ def module(model: str, **changes: Any) -> dict[str, Any]:
     return {**MODULE, "model": f"{USER}:{model}", **changes}
 
 
+@pytest.mark.slow
 def test_ordinary_run_has_no_notes() -> None:
     assert notes() == []
     assert notes(workload=MODULE, optimizer={"name": "muon", "lr": 0.02, "mu": 0.9, "weight_decay": 0.1}) == []
@@ -134,6 +135,7 @@ def test_combination_that_differs_from_its_paper_gets_a_note(
     assert not any("published" in line for line in notes(compression={"replicas": method}, optimizer=optimizer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "expected"),
     [
@@ -170,6 +172,7 @@ def test_error_feedback_warns_about_expansive_codecs(changes: dict[str, Any]) ->
         scenario(**changes)
 
 
+@pytest.mark.slow
 def test_unused_and_frozen_parameters_get_a_note() -> None:
     (line,) = notes(workload=module("make_idle"))
     assert re.search(r"later\.\w+, later\.\w+, rare\.\w+ and 1 more.*not updated", line)
@@ -200,6 +203,7 @@ def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
     assert Scenario.from_dict(scenario().to_dict()) == scenario()
 
 
+@pytest.mark.slow
 def test_compression_under_diloco_is_checked_against_the_outer_optimizer() -> None:
     """What they tell each other goes to the outer optimizer, and the inner one knows one replica."""
     dion, mesh = {"name": "dion", "lr": 0.01, "rank": 2}, {"replicas": 2, "shards": 2}
@@ -215,6 +219,7 @@ def test_run_without_synchronization_gets_a_note() -> None:
     assert re.fullmatch(r"schedule: diloco .* 100 steps; got 2", line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [None, "bfloat16"])
 def test_output_dtype_applies_under_a_schedule_without_mixed_precision(dtype: str | None) -> None:
     chosen = scenario(workload=MODULE, schedule="async_server", mesh={"replicas": 3}, precision={"output_dtype": dtype})
@@ -228,6 +233,7 @@ def test_contention_without_overlap_gets_a_note() -> None:
     assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [

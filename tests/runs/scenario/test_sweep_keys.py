@@ -24,6 +24,7 @@ TOGETHER = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fixed", "over"), TOGETHER.values(), ids=list(TOGETHER))
 def test_fixed_and_varied_keys_are_put_in_together(
     scenario: str, tmp_path: Path, fixed: list[str], over: list[str]
@@ -54,7 +55,7 @@ TWICE = [
 ]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
 @pytest.mark.parametrize(("fixed", "over"), TWICE)
 @pytest.mark.parametrize("command", ["sweep", "plan"])
 def test_a_key_that_is_fixed_and_varied_is_refused(
@@ -64,6 +65,7 @@ def test_a_key_that_is_fixed_and_varied_is_refused(
     expect(answer, f"--set {fixed.partition('=')[0]}", f"--over {over.partition('=')[0]}")
 
 
+@pytest.mark.slow
 def test_a_key_that_a_sweep_varies_is_not_fixed_in_silence(scenario: str, tmp_path: Path) -> None:
     (tmp_path / "sweep.yaml").write_text(load_sweep(scenario, [], ["optimizer.lr=0.1,0.2"]).to_yaml())
     with pytest.raises(InputError, match=r"--set optimizer\.lr and --over optimizer\.lr"):
@@ -81,6 +83,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 def test_methods_are_combined_with_what_is_varied(scenario: str, tmp_path: Path) -> None:
     """A key inside of a section that a method gives may be varied, or fixed, for all of them."""
     base = load_scenario(scenario, ["mesh.replicas=2"])
@@ -136,6 +139,7 @@ def test_a_function_in_a_method_is_saved_by_its_import_path(scenario: str) -> No
         Sweep(base=base, methods={"a": {"workload.model": lambda: None}}).to_yaml()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fixed", "given"),
     [
@@ -164,6 +168,7 @@ def test_swept_devices_keep_the_software_settings(scenario: str, settings: str) 
     assert dict(a100.scenario.compute) == {**dict(h100.scenario.compute), "device": "a100"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "is_kept"),
     [

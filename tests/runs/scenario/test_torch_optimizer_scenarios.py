@@ -44,6 +44,7 @@ def scenario(optimizer: Any, **changes: Any) -> Scenario:
     return Scenario.from_dict({**SMALL, "optimizer": optimizer, **changes})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", CHOICES, ids=str)
 def test_scenario_round_trips_through_dict_and_yaml(choice: Any) -> None:
     first = scenario(choice)
@@ -53,6 +54,7 @@ def test_scenario_round_trips_through_dict_and_yaml(choice: Any) -> None:
     assert first.to_dict()["optimizer"]["name"] == (choice if isinstance(choice, str) else choice["name"])
 
 
+@pytest.mark.slow
 def test_optimizer_overrides_apply_in_any_order() -> None:
     small = scenario({"name": "adamw", "lr": 0.5})
     texts = ["optimizer.name=pytorch_optimizer:AdaBelief", "optimizer.betas=[0.5, 0.6]", "optimizer.lr=0.125"]
@@ -97,6 +99,7 @@ def own(tmp_path: Path) -> str:
     return f"{file}:Plain"
 
 
+@pytest.mark.slow
 def test_optimizer_class_from_a_user_file_loads_and_runs(own: str, tmp_path: Path) -> None:
     first = scenario({"name": own, "lr": 0.01, "twist": 0.25})
     saved = tmp_path / "scenario.yaml"
@@ -107,6 +110,7 @@ def test_optimizer_class_from_a_user_file_loads_and_runs(own: str, tmp_path: Pat
     run(first, tmp_path / "runs", progress=False)
 
 
+@pytest.mark.slow
 def test_step_error_names_the_optimizer_class_and_parameter(own: str, tmp_path: Path) -> None:
     failing = scenario({"name": own, "lr": 0.01, "strikes": 3})
     with pytest.raises(ProgramError, match=r"Plain failed on '\S+' .*step 3: RuntimeError: no more"):
@@ -221,7 +225,7 @@ def parameters(choice: Any, engine: str) -> dict[str, Tensor]:
 SAME = ("ledger_sha256", "simulated_seconds", "sent_bytes_total")
 
 
-@pytest.mark.limit(2)
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", RUN, ids=str)
 def test_stacked_equals_inline_up_to_rounding(choice: Any, tmp_path: Path) -> None:
@@ -233,6 +237,7 @@ def test_stacked_equals_inline_up_to_rounding(choice: Any, tmp_path: Path) -> No
         torch.testing.assert_close(got[name], value, rtol=0, atol=1e-7)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 @pytest.mark.parametrize("choice", RUN[:2], ids=str)
@@ -266,6 +271,7 @@ def test_ledger_records_optimizer_all_gathers(tmp_path: Path) -> None:
     assert {size for *_, size in gathered} == {whole // 7 * 8}
 
 
+@pytest.mark.slow
 def test_bf16_wire_rounds_parameters_at_most_once(tmp_path: Path) -> None:
     """Kept parameters start from what travelled; gathered ones only lend their rounded values to the step."""
 

@@ -166,6 +166,7 @@ with claim_folder(folder, "run") as claim, claim.initializing():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "written", [[], [".scenario.yaml.writing"], ["scenario.yaml"], ["scenario.yaml", "environment.json"]]
 )

@@ -14,7 +14,7 @@ from simdist.errors import InputError
 from tests.clock.timing.recorded_steps import SETUPS, recorded
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_a_step_comes_back_as_it_was(setup: str, tmp_path: Path) -> None:
     written = ProgramFile()

@@ -56,8 +56,8 @@ def ended(write_run) -> Ended:
 MIXTURES = [(ending,) for ending in ENDINGS] + [("done", ending) for ending in ENDINGS] + [tuple(ENDINGS)]
 
 
-@pytest.mark.limit(8)
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("endings", MIXTURES, ids=" + ".join)
 def test_every_mixture_is_reported_as_what_it_is(
     ended: Ended, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endings: tuple[str, ...]

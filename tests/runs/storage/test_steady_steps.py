@@ -20,6 +20,7 @@ def synchronize(steps, size=MODEL, group="sites"):
     return [(step, group, "all_reduce", "script", size) for step in steps]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("within_site", [0, 4, 20 * MODEL])
 @pytest.mark.parametrize("period", [1, 2, 3, 10])
 def test_mean_is_that_of_a_period_at_any_run_length(period, within_site):

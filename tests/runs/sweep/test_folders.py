@@ -61,7 +61,7 @@ def test_plan_and_sweep_reject_each_others_folders(call: Call, swept: Path, tmp_
     assert re.search(r"seed=1'.* a plan;", refused(call, swept, "sweep", scenario, OVER))
 
 
-@pytest.mark.exhaustive(keep=["checkpoint"])
+@pytest.mark.cover(ids=["checkpoint"])
 @pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
 @pytest.mark.slow
 def test_unfinished_point_resumes_with_other_execution_settings(
@@ -128,6 +128,7 @@ def test_runs_saved_without_a_label_can_be_skipped_resumed_and_retimed(call: Cal
     assert "resuming after step 4" in news
 
 
+@pytest.mark.slow
 def test_copied_point_with_an_edited_scenario_is_rejected(call: Call, swept: Path, tmp_path: Path) -> None:
     shutil.copytree(swept / "seed=0", swept / "seed=2")
     file = swept / "seed=2" / "scenario.yaml"
@@ -191,6 +192,7 @@ def test_retime_waits_for_the_folder_lock_until_the_timeout(
     assert (status, "another process" in news) == (2, True)
 
 
+@pytest.mark.slow
 def test_locked_sweep_folder_is_rejected(call: Call, swept: Path, tmp_path: Path) -> None:
     with lock_folder(swept):
         news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
@@ -239,6 +241,7 @@ def test_full_disk_during_plan_raises_an_input_error(
     assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
 
 
+@pytest.mark.slow
 def test_interrupted_retime_does_not_block_later_commands(
     call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,6 +268,7 @@ def test_interrupted_retime_does_not_block_later_commands(
     assert re.search(r"--out: .*swept'.*other files", refused(call, swept, "retime", run, over))
 
 
+@pytest.mark.slow
 def test_resumed_point_equals_an_uninterrupted_run(call: Call, swept: Path, tmp_path: Path) -> None:
     shutil.copytree(swept / "seed=1", tmp_path / "whole")
     folder = unfinished(swept, "seed=1")

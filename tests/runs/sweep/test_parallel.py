@@ -122,7 +122,7 @@ def seconds(run: Path) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_points_that_bring_actors_of_their_own_run_side_by_side(call: Call, tmp_path: Path) -> None:
     over = ["--over", "engine.name=inline,ray", "--over", "seed=0,1", "--set", "checkpoint.every=2"]
     status, printed, errors = call(*over, "--out", str(tmp_path / "out"), "--parallel", "2")
@@ -137,6 +137,7 @@ def test_points_that_bring_actors_of_their_own_run_side_by_side(call: Call, tmp_
         assert {name for name in names[0] ^ names[1] if not name.endswith(".pt")} == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["0", "-1", "many"])
 def test_a_number_of_points_below_one_is_refused(call: Call, value: str) -> None:
     status, _, message = call("--over=seed=0", f"--parallel={value}")

@@ -1,5 +1,7 @@
 """The order of ``network.regions`` places the workers, so it distinguishes two scenarios."""
 
+import pytest
+
 import simdist
 from simdist._src.runs.storage.config_diff import diff_configs
 from simdist._src.runs.sweep.runner import diff_saved_scenario
@@ -33,6 +35,7 @@ def test_a_stored_run_does_not_stand_for_reordered_regions(tmp_path):
     assert "network.regions" not in diff_configs(stored.to_dict(), build_scenario(west=1, east=2, south=1).to_dict())
 
 
+@pytest.mark.slow
 def test_resuming_with_reordered_regions_retimes_the_completed_steps(tmp_path):
     started = simdist.run(build_scenario(west=1, east=2, north=1), tmp_path / "resumed", progress=False)
     before = started.steps.simulated_seconds.tolist()

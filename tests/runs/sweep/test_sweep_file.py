@@ -42,7 +42,8 @@ def read_grid(file=OUT / "sweep.yaml"):
     return list(stored["methods"]), stored["over"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("second", "named"),
     [
@@ -66,6 +67,7 @@ def test_another_sweep_warns_and_is_stored_next_to_the_first(second, named):
     assert list(OUT.glob("sweep-*.yaml")) == [file]
 
 
+@pytest.mark.slow
 def test_warning_comes_before_any_change():
     sweep(methods=METHODS)
     before = contents(OUT)
@@ -75,6 +77,7 @@ def test_warning_comes_before_any_change():
     assert contents(OUT) == before
 
 
+@pytest.mark.slow
 def test_over_of_another_scenario_file_warns(call):
     for name, base in (("one", BASE), ("two", WIDER)):
         Path(f"{name}.yaml").write_text(json.dumps(base))
@@ -92,7 +95,8 @@ def test_renamed_sweep_warns_once_and_keeps_the_former_file():
     assert [file.read_text() for file in OUT.glob("sweep-*.yaml")] == [former]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("methods", "over", "grid"),
     [
@@ -116,6 +120,7 @@ def test_extension_does_not_warn_and_keeps_the_order_of_all_runs(methods, over, 
     assert [read_grid(file) for file in OUT.glob("sweep-*.yaml")] == ([] if grid else [(list(methods), over)])
 
 
+@pytest.mark.slow
 def test_renamed_and_deleted_methods_leave_the_file():
     sweep(methods={**METHODS, **OTHERS})
     shutil.rmtree(OUT / "y")
@@ -140,6 +145,7 @@ def test_key_that_is_saved_only_if_changed_counts_as_a_difference():
         sweep(encoded, over={"seed": [1]})
 
 
+@pytest.mark.slow
 def test_other_values_of_changed_code_warn(cell):
     simdist.sweep(notebook.make_scenario(cell(notebook.CODE)), {"seed": [0]}, OUT, progress=False)
     with pytest.warns(UserWarning, match="LEVELS"):

@@ -137,6 +137,7 @@ def test_a_folder_of_its_name_is_no_package(tmp_path: Path, monkeypatch: pytest.
         chosen(f"{OWN}:NotInstalled")
 
 
+@pytest.mark.slow
 def test_an_unknown_tool_is_refused_before_anything_is_run(call: Call, finished: simdist.Run, tmp_path: Path) -> None:
     status, _, told = call("run", finished.folder / "scenario.yaml", "--track", "tensorbord", "--out", tmp_path / "new")
     assert status == 2

@@ -40,7 +40,7 @@ def test_every_column_has_a_usual_name() -> None:
     assert {*CHART_NAMES, "step"} == set(STEPS_SCHEMA.names)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["as it goes", "afterwards"])
 @pytest.mark.parametrize(
     "name",

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ def assert_accepted(name):
     assert not name.startswith(("..", "/"))
 
 
+@pytest.mark.slow
 @given(st.lists(st.builds(str.__mul__, st.text("a_*?./-2é\n", max_size=5), st.sampled_from([1, 125, 300]))))
 def test_any_names_become_distinct_and_valid(keys):
     values = {key: index for index, key in enumerate(keys)}

@@ -9,7 +9,8 @@ import simdist
 from simdist.aggregation import Compression, ErrorFeedback
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("codec", ["sign", "int4(bucket=5)", "topk(k=3)", "randk(k=3, rescale=false)", "bf16"])
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(

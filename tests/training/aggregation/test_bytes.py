@@ -167,7 +167,8 @@ def test_every_method_has_a_closed_form() -> None:
     assert {method.name for method, _ in [*FORMS.values(), *WHOLE.values()]} == set(compressions.names()) - BY_PARAMETER
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow(quick=10)
+@pytest.mark.cover(61)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", FORMS)
 def test_the_ledger_equals_the_closed_form(key: str, mesh: MeshShape) -> None:
@@ -276,7 +277,7 @@ GOLDEN: dict[str, tuple[Compression, int]] = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("key", GOLDEN)
 def test_bytes_equal_hand_computed_values(key: str) -> None:
     method, golden = GOLDEN[key]

@@ -131,6 +131,7 @@ def test_signs_converge_with_error_feedback_only() -> None:
     assert float(with_feedback[-1].norm()) < 1e-3
 
 
+@pytest.mark.slow
 def test_without_compression_all_of_these_converge() -> None:
     x = descend(None, quadratics, torch.zeros(4, dtype=torch.float64), 0.2, 200, members=3)[-1]
     torch.testing.assert_close(x, OPTIMUM, rtol=0, atol=1e-4)

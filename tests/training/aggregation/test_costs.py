@@ -44,7 +44,7 @@ def compare(folder: Path, **changes: Any) -> float:
 METHODS = {stated.method.name: name for name, stated in reversed(CATALOGUE.items())}
 
 
-@pytest.mark.limit(6)
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS.values())
 def test_every_compression_takes_time(name: str, tmp_path: Path) -> None:

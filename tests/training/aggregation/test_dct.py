@@ -9,6 +9,7 @@ import torch
 from simdist._src.extras.catalog.aggregation.demo import dct, idct
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(("shape", "dims"), [((5,), 1), ((3, 8), 1), ((4, 4), 2), ((2, 3, 5), 2), ((2, 1, 1, 7), 2)])
 def test_it_is_the_orthonormal_dct(shape: tuple[int, ...], dims: int) -> None:

@@ -111,8 +111,8 @@ def outcome(case: str, mesh: MeshShape) -> Any:
     return references.run_dense(gradient, SHAPES, mesh.replicas, mesh.shards, STEPS, make, rate, SEED)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(8)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("case", CASES)
 def test_engines_match_the_dense_reference(case: str, mesh: MeshShape) -> None:
@@ -135,7 +135,7 @@ def test_engines_match_the_dense_reference(case: str, mesh: MeshShape) -> None:
                 torch.testing.assert_close(x, y, rtol=0, atol=1e-12)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
 @pytest.mark.parametrize("case", CASES)
 def test_a_cohort_holds_one_mean_for_all_replicas(case: str) -> None:
     """Else its parameters would be stored, and stepped, once for each."""
@@ -145,7 +145,7 @@ def test_a_cohort_holds_one_mean_for_all_replicas(case: str) -> None:
     assert all(mean.shape[:2] == (1, mesh.shards) for mean in state.means.values())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_dense_references_differ_pairwise(case: str) -> None:
     """Otherwise a method could pass against the wrong reference."""

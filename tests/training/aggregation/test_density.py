@@ -73,7 +73,8 @@ def count_bytes_per_element(method, rows, columns, shards):
     return sent / (rows * columns)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(38)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("method", METHODS)
 def test_density_is_independent_of_shards_and_shape(method, layout):

@@ -76,9 +76,8 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
     return total
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
-@pytest.mark.limit(13)
+@pytest.mark.slow
+@pytest.mark.cover(13)
 @pytest.mark.parametrize(("key", "axis"), [(key, axis) for key, axis in PLACES if CATALOGUE[key].telescopes])
 def test_sent_plus_residual_equals_the_gradient_sum(key: str, axis: str) -> None:
     """Sum of means + mean of memories = sum of mean gradients; EF21 instead: g is the mean of all g_i."""
@@ -97,8 +96,8 @@ def test_sent_plus_residual_equals_the_gradient_sum(key: str, axis: str) -> None
         torch.testing.assert_close(sent + kept, whole, rtol=0, atol=10 * stated.tolerance)
 
 
-@pytest.mark.limit(29)
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
+@pytest.mark.cover(29)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_compressed_mean_differs_from_the_exact_mean(key: str, axis: str) -> None:
     """Otherwise the conservation test above would hold trivially."""
@@ -121,8 +120,8 @@ LOSSLESS: dict[str, tuple[Compression, float]] = {
 }
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", LOSSLESS)
 def test_lossless_settings_match_the_uncompressed_mean(key: str, mesh: MeshShape) -> None:
@@ -149,8 +148,8 @@ def test_demo_sends_gradients_in_units_of_the_learning_rate() -> None:
 NOISY = ("int8", "qsdp(bucket=8)", "natural")
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(13)
 @pytest.mark.parametrize(
     ("key", "axis"), [(key, axis) for key, axis in PLACES if getattr(CATALOGUE[key].method, "codec", "") not in NOISY]
 )
@@ -170,8 +169,8 @@ def test_identical_gradients_give_a_mean_independent_of_worker_count(key: str, a
             torch.testing.assert_close(other[name], few.means[2][0][name], rtol=0, atol=stated.tolerance)
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(16)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_zero_gradients_give_a_zero_mean_or_the_tie_value(key: str, axis: str) -> None:
     stated = CATALOGUE[key]
@@ -186,8 +185,8 @@ def test_zero_gradients_give_a_zero_mean_or_the_tie_value(key: str, axis: str) -
                 assert not x.any()
 
 
-@pytest.mark.limit(29)
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(23)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_compression_recovers_after_zero_gradients(key: str, axis: str) -> None:
     """From factors of zero no power step finds back."""
@@ -201,8 +200,8 @@ def test_compression_recovers_after_zero_gradients(key: str, axis: str) -> None:
     assert all(float(x["embed"].abs().max()) > 0 for x in fed.means[-1])
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(8)
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_padding_rows_stay_exactly_zero(key: str) -> None:
     """In what the rules get, and in every memory, where they would be sent again and count in scales."""
@@ -255,9 +254,8 @@ def restored(key: str, engine: str) -> Restored:
     return Restored(fed, gradients, memories)
 
 
-@pytest.mark.limit(16)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_restored_state_gives_bitwise_equal_means(key: str, engine: str) -> None:
@@ -266,8 +264,8 @@ def test_restored_state_gives_bitwise_equal_means(key: str, engine: str) -> None
         assert torch.equal(x, y)
 
 
-@pytest.mark.sample(2)
-@pytest.mark.limit(16)
+@pytest.mark.slow
+@pytest.mark.cover(16)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_gradients_and_state_are_not_modified_in_place(key: str, engine: str) -> None:
@@ -281,9 +279,8 @@ def usual_means(key: str, axis: str) -> list[dict[str, Tensor]]:
     return feed_with(CATALOGUE[key], axis, random_gradient(), steps=2, dtype=torch.float32).means[-1]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(7)
-@pytest.mark.limit(20)
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @pytest.mark.parametrize("scale", [1e20, 1e-20])
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_extreme_gradient_scales_give_finite_scaled_means(key: str, axis: str, scale: float) -> None:
@@ -299,7 +296,8 @@ def test_extreme_gradient_scales_give_finite_scaled_means(key: str, axis: str, s
                 torch.testing.assert_close(mine[name].double() / exact, theirs[name].double(), rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
+@pytest.mark.cover(36)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_nan_propagates_to_the_mean_as_declared(key: str, axis: str) -> None:
     stated, gradient = CATALOGUE[key], random_gradient()
@@ -315,8 +313,8 @@ def test_nan_propagates_to_the_mean_as_declared(key: str, axis: str) -> None:
     assert seen == stated.shows_nan
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_replicas_and_shards_can_use_different_compressors(key: str) -> None:
     """One method over replicas and another over shards: each has its memories, and all members agree."""

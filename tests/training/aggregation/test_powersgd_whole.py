@@ -27,8 +27,8 @@ BASE = Scenario.from_dict(
 )
 
 
-@pytest.mark.sample(1)
-@pytest.mark.cover(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("options", [{}, {"alternate": True}, {"warm_start": False, "start": 1}])
 def test_padded_shards_and_resharding_match_the_unsharded_method(options, engine):
@@ -68,7 +68,7 @@ def test_bytes_equal_the_closed_form():
     assert sent["grad_reduce", "shards"] == 4 * 3 / 4 * (12 * 8 + bias + (12 + 2 * 8) * 2)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("factors", ["bf16", "int8"])
 def test_resuming_is_bitwise_and_workers_agree_with_lossy_factors(factors):
     settings = {"compression": {"replicas": WHOLE}, "wire": {"factors": factors}}

@@ -83,7 +83,7 @@ PRINTED = {
 
 
 @pytest.mark.external
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("steps", [1, 10])
 @pytest.mark.parametrize("name", PRINTED)

@@ -60,7 +60,8 @@ def agreed(fed: Fed, step: int, mesh: MeshShape, replica: int = 0) -> Tensor:
     return torch.cat([x.flatten() for x in whole.values()])
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [SEVEN, MeshShape(7, 2)], ids=str)
 @pytest.mark.parametrize("case", CASES)
@@ -101,6 +102,7 @@ BYZFL: dict[str, tuple[Judge, list[float]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BYZFL)
 def test_judges_are_those_of_the_field(name: str) -> None:
     judge, golden = BYZFL[name]
@@ -115,13 +117,14 @@ def rearranged(order: list[int]) -> Gradient:
     return lambda name, step, worker: random_gradient()(name, step, order[worker])
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_nobody_is_more_equal_than_others(case: str) -> None:
     fed, other = (feed(CASES[case][0], SEVEN, rearranged(o), steps=2) for o in ([*range(7)], [3, 6, 0, 5, 1, 4, 2]))
     torch.testing.assert_close(agreed(fed, 2, SEVEN), agreed(other, 2, SEVEN), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_members_who_agree_are_followed(case: str) -> None:
     """To a point within centred clipping's reach."""
@@ -138,7 +141,8 @@ WRONG = {
 }
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(34)
 @pytest.mark.parametrize("wrong", WRONG)
 @pytest.mark.parametrize("case", CASES)
 def test_two_wrong_gradients_of_seven_do_no_harm(case: str, wrong: str) -> None:
@@ -159,6 +163,7 @@ def test_two_wrong_gradients_of_seven_do_no_harm(case: str, wrong: str) -> None:
     assert not (agreed(plain, 1, SEVEN) - right.mean(0)).norm() < 1e6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
     [
@@ -174,6 +179,7 @@ def test_without_suspicion_it_is_the_mean(method: Aggregation) -> None:
     torch.testing.assert_close(agreed(fed, 1, SEVEN), members(random_gradient(), 1, SEVEN).mean(0), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_momentum_shows_what_noise_hides() -> None:
     """Members hand in running means of their gradients."""
     fed = feed(Median(beta=0.9), SEVEN, random_gradient(), steps=3)

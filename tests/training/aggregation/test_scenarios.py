@@ -60,6 +60,7 @@ def test_changing_the_method_resets_its_settings() -> None:
     assert with_set("compression.replicas=null", compression=section).compression.replicas is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("texts", "fragments"),
     [
@@ -94,6 +95,7 @@ def test_bad_input_names_the_key(texts: list[str], fragments: list[str]) -> None
         assert fragment in str(refused.value)
 
 
+@pytest.mark.slow
 def test_scenario_round_trips_through_yaml(tmp_path: Path) -> None:
     section = {
         "replicas": {"name": "demo", "k": 3, "index": "packed", "values": "bf16"},
@@ -136,7 +138,7 @@ OPTIMIZERS: list[dict[str, Any]] = [{"name": "adamw"}, {"name": "muon"}, {"name"
 
 
 @pytest.mark.slow
-@pytest.mark.cover(1)
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda o: o["name"])
 @pytest.mark.parametrize("key", METHODS)
 def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None:
@@ -153,7 +155,8 @@ def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None
             assert torch.equal(x, y)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("key", METHODS)
 def test_parameters_synced_by_the_optimizer_are_not_compressed(key: str) -> None:
     """Dion's factors bring matrices together; vectors, which go to AdamW, are compressed."""
@@ -173,8 +176,8 @@ def test_parameters_synced_by_the_optimizer_are_not_compressed(key: str) -> None
     assert memories["adamw"] == bias | {"replicas/matrices.0", "replicas/matrices.1"}
 
 
-@pytest.mark.sample(2)
-@pytest.mark.limit(4)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("key", METHODS)
 def test_compression_on_an_axis_of_size_one_is_a_no_op(key: str) -> None:
     """So one scenario serves for any mesh."""
@@ -186,6 +189,7 @@ def test_compression_on_an_axis_of_size_one_is_a_no_op(key: str) -> None:
     assert [o.ops for o in outcomes] == [o.ops for o in plain_outcomes]
 
 
+@pytest.mark.slow
 def test_powersgd_with_oversized_rank_equals_uncompressed() -> None:
     section = {"compression": {"replicas": {"name": "powersgd", "rank": 50, "matrices": "shard"}}}
     _, outcomes, params = train(scenario(**section))
@@ -195,7 +199,7 @@ def test_powersgd_with_oversized_rank_equals_uncompressed() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("key", METHODS)
 def test_training_reduces_validation_loss(key: str) -> None:
     signs = key == "majority_vote"
@@ -214,7 +218,7 @@ def test_training_reduces_validation_loss(key: str) -> None:
     assert losses[-1] < 0.7 * losses[0]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", {"name": "diloco", "every": 3, "outer": {"name": "sgd", "lr": 1}}])
 def test_krum_tolerates_one_attacker_in_five(schedule: Any) -> None:
     """Neither among gradients nor among replicas that have trained by themselves."""
@@ -267,7 +271,8 @@ def rows(tmp_path: Path, **changes: Any) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(
     ("method", "part"),
     [("topk", "error"), ("sign", "error"), ("ef21", "estimate"), ("powersgd", "error"), ("majority_vote", "momentum")],
@@ -287,6 +292,7 @@ def test_diagnostics_log_compressor_state_norm_and_drift(tmp_path: Path, method:
         assert any(drift > 0 for _, drift in mine)
 
 
+@pytest.mark.slow
 def test_residual_norm_grows_under_top_1_compression(tmp_path: Path) -> None:
     section = {"replicas": {"name": "error_feedback", "codec": "topk(k=1)"}}
     found = rows(tmp_path, compression=section, optimizer={"name": "sgd", "lr": 1e-6})
@@ -295,6 +301,7 @@ def test_residual_norm_grows_under_top_1_compression(tmp_path: Path) -> None:
     assert all(later > 1.1 * earlier for earlier, later in pairwise(norms))
 
 
+@pytest.mark.slow
 def test_demo_delta_decays_under_zero_gradients() -> None:
     """What DeMo holds back fades by its decay, and by being sent."""
     gradient = random_gradient()

@@ -54,6 +54,7 @@ def test_plan_sends_the_share_that_it_states(settings, share):
     assert dense.times[0].sent - plan.times[0].sent == 2 * ((256 - ceil(share * 256)) * 16 * 4 - 256 // 8)
 
 
+@pytest.mark.slow
 def test_stacked_engine_takes_one_pass_for_compressed_and_summed_buffers(tmp_path, monkeypatch):
     passes = []
     original = DeferredGradients._pass_over

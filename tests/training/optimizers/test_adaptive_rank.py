@@ -140,8 +140,8 @@ def traces(outcome: Outcome) -> dict[str, list[int]]:
     return {p.name: [int(row["rank"]) for row in outcome.observations if row["matrix"] == p.name] for p in PARAMETERS}
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", RULES)
 def test_update_matches_the_dense_reference(mesh: MeshShape, name: str) -> None:
@@ -181,7 +181,8 @@ def check_ranks(driver: Driver, state: Any, first: Any, stack: Stack, histories:
             assert not whole[stack.shape[0] :].any()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("name", RULES)
 def test_logged_ranks_match_the_dense_reference(name: str) -> None:
     mesh, rule = MeshShape(2, 2), RULES[name]
@@ -190,6 +191,7 @@ def test_logged_ranks_match_the_dense_reference(name: str) -> None:
     assert traces(outcome) == {name: history.ranks for name, history in histories.items()}
 
 
+@pytest.mark.slow
 def test_reference_ranks_rise_fall_and_differ_within_a_stack() -> None:
     """Else the test above would not say much."""
     for name, rule in RULES.items():
@@ -218,7 +220,8 @@ FIXED: list[tuple[AdaptiveRankOptimizer, Rule]] = [
 ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize(("adaptive", "fixed"), FIXED, ids=["orth_dion", "dion"])
@@ -233,13 +236,15 @@ def test_huge_gamma_equals_the_fixed_rank_optimizer(
     assert one.flops == other.flops
 
 
+@pytest.mark.slow
 def test_huge_gamma_raises_rank_to_the_cap_by_step_up() -> None:
     rule = AdaOrthDion(lr=0.1, rank=2, gamma=1e9, rank_multiple=1, rank_min=1, step_up=2, rank_max_fraction=0.7)
     outcome = train(Coroutines(), MeshShape(1, 2), rule, PARAMETERS, gradient, measure=True)
     assert traces(outcome) == {name: [2, 4, 6, 7, 7] for name in "abc"} | {"d": [2, 4, 5, 5, 5]}
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("rule", [AdaOrthDion, AdaDionV1, AdaDionV2, AdaDionV3], ids=lambda r: r.__name__)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("count", [1, 3])

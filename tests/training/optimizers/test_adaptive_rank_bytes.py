@@ -71,8 +71,8 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     return count * (sent + crossing)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize(
     ("mesh", "replica_sync", "wire_form"),
     [
@@ -101,7 +101,8 @@ def test_bytes_follow_the_logged_ranks(mesh: MeshShape, name: str, wire_form: st
     assert outcome.sent(factors=FACTORS, statistics=STATISTICS) == pytest.approx(total, rel=1e-12)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", RULES)
 def test_both_wire_forms_give_the_same_values(name: str) -> None:
     active, padded = (
@@ -116,7 +117,8 @@ def test_both_wire_forms_give_the_same_values(name: str) -> None:
             assert state.basis.shape[-1] <= wide.basis.shape[-1]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -148,7 +150,8 @@ def test_right_factors_ignore_padding_columns(settings: dict[str, Any]) -> None:
     assert not any(t.tensor.endswith("gram again") for t in padded.transfers), "zero columns are no dependent ones"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", ["gram", "unlimited"])
 @pytest.mark.parametrize("left_factor", ["rcqr", "cqr"])
 def test_left_factors_ignore_padding_columns(name: str, left_factor: str) -> None:
@@ -164,6 +167,7 @@ def test_left_factors_ignore_padding_columns(name: str, left_factor: str) -> Non
         torch.testing.assert_close(value, two.results[0].parameters[parameter], rtol=0, atol=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gram", "adadion_v2", "unlimited"])
 def test_cleared_own_changes_buffers_but_not_parameters(name: str) -> None:
     """What compressed replicas clear of their own is, on average, what they clear of the average."""

@@ -57,6 +57,7 @@ def drift(buffers: Tensor) -> float:
     return float((buffers - mean).square().sum(dim=(-2, -1)).mean().sqrt() / mean.norm())
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", REMEDIES)
 def test_compressed_replicas_are_one_worker_on_averaged_gradients(remedy: str) -> None:
@@ -94,7 +95,7 @@ def test_the_noted_drift_is_that_of_the_buffers() -> None:
     assert float(outcome.observations[0]["state_drift"]) > 0
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(3, 1), MeshShape(2, 4)], ids=str)
 def test_averaging_is_counted_when_it_happens(mesh: MeshShape) -> None:
     rule, plain = OrthDion(lr=0.1, rank=2, average_buffers_every=2), OrthDion(lr=0.1, rank=2)
@@ -121,7 +122,7 @@ def test_replicas_with_equal_buffers_average_nothing() -> None:
         )
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [Dion(lr=0.05, rank=2), OrthDion(lr=0.05, rank=2, beta=0.9)], ids=lambda r: r.name)
 def test_bfloat16_states_are_stored_so_and_stay_near(rule: LowRankOptimizer) -> None:
     coarse = rule.model_copy(update={"state_dtype": "bfloat16"})

@@ -23,7 +23,8 @@ from tests.training.optimizers.catalogue import CASES
 COUNTED = "torch"
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_an_update_reads_gradients_and_reads_and_writes_all_else(case: Any) -> None:
     rule: Rule = case.rule

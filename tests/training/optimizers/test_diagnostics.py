@@ -103,7 +103,7 @@ def dense(parameter: Parameter, mesh: MeshShape, r: int, right_factor: str, beta
     return found
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(("rank", "right_factor"), [(2, "qr_pos"), (5, "colnorm")])
 def test_diagnostics_are_what_they_say(driver: Driver, mesh: MeshShape, rank: int, right_factor: str) -> None:
@@ -122,6 +122,7 @@ def test_diagnostics_are_what_they_say(driver: Driver, mesh: MeshShape, rank: in
             assert (row["state_drift"] > 0) == compressed
 
 
+@pytest.mark.slow
 def test_delta_is_not_negative_at_norm_one_and_the_oracle_leaves_nothing() -> None:
     exact = rows_of(Coroutines(), MeshShape(1, 2), OrthDion(lr=0.1, rank=3, right_factor="exact_svd"))
     for row in exact:
@@ -149,6 +150,7 @@ def test_raw_signs_show_in_delta() -> None:
     assert sum(row["delta"] for row in raw) > 1.5 * sum(row["delta"] for row in fixed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [OrthDion(lr=0.1, rank=2), Dion(lr=0.1, rank=2)], ids=lambda r: r.name)
 def test_zero_matrices_have_finite_rows(rule: LowRankOptimizer) -> None:
     zero = random_gradient(PARAMETERS, scale=0.0)

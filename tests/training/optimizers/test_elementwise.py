@@ -53,7 +53,7 @@ def by_torch(make: Torch, mesh: MeshShape, parameter: Parameter, decay: float = 
 
 
 @pytest.mark.external
-@pytest.mark.sample(12)
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(("rule", "make"), RULES, ids=["adamw", "adam", "sgd", "momentum", "nesterov"])
 def test_agrees_with_torch(driver: Driver, mesh: MeshShape, rule: Rule, make: Torch) -> None:

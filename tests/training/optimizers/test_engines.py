@@ -134,8 +134,8 @@ PLACES = [
 ]
 
 
-@pytest.mark.limit(31)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("name", ["inline", "stacked"])
 @pytest.mark.parametrize(("rule", "mesh"), PLACES, ids=lambda value: getattr(value, "name", None) or str(value))
 def test_engines_do_what_the_harness_does(name: str, mesh: MeshShape, rule: Rule) -> None:
@@ -154,9 +154,8 @@ def test_engines_do_what_the_harness_does(name: str, mesh: MeshShape, rule: Rule
         assert next(numbers) == pytest.approx(next(numbers), abs=1e-7)
 
 
-@pytest.mark.limit(15)
-@pytest.mark.cover(2)
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("name", ["inline", "stacked"])
 @pytest.mark.parametrize("rule", RULES[:-1], ids=lambda r: r.name)  # raw QR's signs are decided by rounding
 @pytest.mark.parametrize(("codec", "width", "tolerance"), [("fp32", 4, 1e-5), ("bf16", 2, 0.1)])

@@ -30,6 +30,7 @@ class RoundedFactors(OrthDion):
         return await channel.axis.mean(sent), sent
 
 
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("feedback", [True, False])
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("is_hook", [False, True])
@@ -56,7 +57,8 @@ def test_two_replicas_match_a_dense_implementation(feedback, shards, is_hook):
     ["bf16", "int4(bucket=8)", "sign", "topk(k=10)", "fp8_e4m3", "qsdp", "randk(k=9, values=fp64)", "threshold"],
 )
 @pytest.mark.parametrize("mesh", [MeshShape(2, 1), MeshShape(3, 2)], ids=["whole", "sharded"])
-@pytest.mark.exhaustive(keep=["sharded", "bf16", "int4"])
+@pytest.mark.slow
+@pytest.mark.cover(6, ids=["sharded", "bf16", "int4"])
 def test_residual_holds_all_that_was_not_delivered(codec, mesh):
     if codec == "threshold":  # the test driver needs equal sizes in all groups
         mesh = MeshShape(mesh.replicas, 1)
@@ -89,6 +91,7 @@ def test_large_matrix_does_not_affect_another_of_its_stack(codec):
     torch.testing.assert_close(got.parameters["w"], train(rule, MeshShape(3, 1))[0].parameters["w"])
 
 
+@pytest.mark.slow
 def test_residuals_stay_closer_than_when_the_mean_is_subtracted():
     def measure_drift(**settings):
         first, second = train(OrthDion(**SETTINGS, **settings), MeshShape(2, 1), 80)

@@ -41,16 +41,16 @@ def near_single_precision(engine: str, **changes: Any) -> None:
     assert losses == pytest.approx(trained("float32", engine, **changes)[0], rel=_NEAR)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("rule", sorted(optimizers.names()))
 def test_every_optimizer_trains_in_bfloat16(rule: str, engine: str) -> None:
     near_single_precision(engine, optimizer={"name": rule, "lr": 0.02, **NEEDS.get(rule, {})})
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_every_compression_trains_in_bfloat16(key: str) -> None:
     method = CATALOGUE[key].method
@@ -58,7 +58,8 @@ def test_every_compression_trains_in_bfloat16(key: str) -> None:
     near_single_precision("stacked", compression=dict.fromkeys(method.axes, settings))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("codec", sorted(FIXED_LENGTH_NAMES))
 def test_every_codec_trains_in_bfloat16(codec: str) -> None:
     near_single_precision("stacked", wire={"grads": codec})

@@ -67,8 +67,8 @@ def single(case: Case, mesh: MeshShape) -> MeshShape:
     return ALONE if case.sharded is not None else MeshShape(1, mesh.shards)
 
 
-@pytest.mark.limit(136)
-@pytest.mark.sample(7)
+@pytest.mark.slow(quick=7)
+@pytest.mark.cover(31)
 @over_runs(
     [*EVERYWHERE, FINELY],
     only=lambda case, mesh: mesh == single(case, mesh) or mesh.replicas == 1 or case.replicated is not None,
@@ -80,7 +80,7 @@ def test_many_workers_match_one_worker_on_the_mean_gradient(case: Case, driver: 
     agree(random_run(case.rule, mesh, driver).results, expected, max(one for one in promised if one is not None))
 
 
-@pytest.mark.sample(17)
+@pytest.mark.slow(quick=17)
 @pytest.mark.parametrize("case", CASES, ids=[case.id for case in CASES])
 def test_cases_without_a_tolerance_depend_on_the_mesh(case: Case) -> None:
     """What the catalogue says to depend on the workers does; otherwise write the tolerance there."""
@@ -99,7 +99,8 @@ def test_cases_without_a_tolerance_depend_on_the_mesh(case: Case) -> None:
     assert all(max(distances.values()) > 1e-8 for distances in found.values()), found
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
+@pytest.mark.cover(49)
 @over_runs(REPLICAS)
 def test_replicas_are_bitwise_equal(case: Case, driver: Driver, mesh: MeshShape) -> None:
     results = random_run(case.rule, mesh, driver).results
@@ -117,8 +118,8 @@ def with_identical_workers(case: Case, mesh: MeshShape) -> bool:
     return case.identical is not None and mesh != single(case, mesh) and (not included or mesh == MeshShape(2, 4))
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(6)
+@pytest.mark.slow(quick=6)
+@pytest.mark.cover(31)
 @over_runs(MANY, only=with_identical_workers)
 def test_identical_workers_match_a_single_worker(case: Case, driver: Driver, mesh: MeshShape) -> None:
     assert case.identical is not None
@@ -126,7 +127,8 @@ def test_identical_workers_match_a_single_worker(case: Case, driver: Driver, mes
     agree(identical_run(case.rule, mesh, driver).results, expected, case.identical)
 
 
-@pytest.mark.sample(14)
+@pytest.mark.slow(quick=14)
+@pytest.mark.cover(180)
 @over_runs([*EVERYWHERE, FINELY], only=lambda case, mesh: case.sent is not None)
 def test_bytes_match_the_closed_form(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """DDP, FSDP, HSDP and one worker, with uneven shards, empty ones, and dummies."""
@@ -137,7 +139,7 @@ def test_bytes_match_the_closed_form(case: Case, driver: Driver, mesh: MeshShape
     assert outcome.sent(factors=4, statistics=4, grads=4, params=4, packed=1) == pytest.approx(expected, rel=1e-12)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
 @pytest.mark.parametrize("case", CASES, ids=[case.id for case in CASES])
 def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
     """One coroutine per worker or one for all: the same collectives in the same order, the same work."""
@@ -146,7 +148,7 @@ def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
     assert one.flops == other.flops
 
 
-@pytest.mark.sample(42)
+@pytest.mark.slow(quick=42)
 @over_runs([*EVERYWHERE, FINELY])
 def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """In parameters, and in whatever of the state has their shape."""
@@ -164,7 +166,8 @@ def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: Me
                     assert not part[..., real:, :].any(), f"{path}: padding rows of shard {shard}"
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow(quick=7)
+@pytest.mark.cover(29)
 @in_turn
 def test_training_is_bitwise_deterministic(case: Case, driver: Driver, mesh: MeshShape) -> None:
     first, (again, _) = random_run(case.rule, mesh, driver), watched_run(case.rule, mesh, driver)
@@ -172,8 +175,8 @@ def test_training_is_bitwise_deterministic(case: Case, driver: Driver, mesh: Mes
     assert first.transfers == again.transfers
 
 
-@pytest.mark.limit(24)
-@pytest.mark.sample(4)
+@pytest.mark.slow(quick=4)
+@pytest.mark.cover(24)
 @in_turn
 def test_diagnostics_do_not_change_results_or_traffic(case: Case, driver: Driver, mesh: MeshShape) -> None:
     plain = random_run(case.rule, mesh, driver)
@@ -186,7 +189,8 @@ def test_diagnostics_do_not_change_results_or_traffic(case: Case, driver: Driver
 LIMITS = [(case.id, limit) for case in CASES for limit in case.same_as]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow(quick=6)
+@pytest.mark.cover(26)
 @pytest.mark.parametrize(("driver", "mesh"), SMALL, ids=["inline", "stacked"])
 @pytest.mark.parametrize(
     "limit", [limit for _, limit in LIMITS], ids=[f"{name}-is-{limit.other.name}" for name, limit in LIMITS]

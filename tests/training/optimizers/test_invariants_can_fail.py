@@ -189,7 +189,7 @@ FAULTS: list[tuple[type[Rule], Law, dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.sample(14)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faulty", "law", "where"), FAULTS, ids=[f"{rule.__name__}-{law.__name__[5:]}" for rule, law, _ in FAULTS]
 )

@@ -47,7 +47,8 @@ in_both_precisions = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(16)
 @over_cases()
 def test_scale_invariance_is_as_declared(case: Case) -> None:
     """Upward, so that small constants in divisors matter less and less."""
@@ -60,7 +61,8 @@ def test_scale_invariance_is_as_declared(case: Case) -> None:
     assert change < 1e-5 if case.scale_invariant else change > 1e-3, f"steps changed by {change:.1e} of their length"
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow
+@pytest.mark.cover(20)
 @in_turn
 def test_zero_gradients_apply_only_weight_decay(case: Case, driver: Driver, mesh: MeshShape) -> None:
     zero = random_gradient(PARAMETERS, scale=0.0)
@@ -73,7 +75,8 @@ def test_zero_gradients_apply_only_weight_decay(case: Case, driver: Driver, mesh
         assert all(torch.equal(still.results[0].parameters[p.name], first_value(p)) for p in PARAMETERS)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(14)
 @in_turn
 def test_zero_learning_rate_leaves_parameters_unchanged(case: Case, driver: Driver, mesh: MeshShape) -> None:
     trained = train(driver, mesh, case.rule, PARAMETERS, GRADIENT, steps=STEPS, lr=0.0).results[0]
@@ -81,8 +84,8 @@ def test_zero_learning_rate_leaves_parameters_unchanged(case: Case, driver: Driv
         assert torch.equal(trained.parameters[parameter.name], first_value(parameter)), parameter.name
 
 
-@pytest.mark.limit(24)
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(10)
 @in_turn
 def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Through a file of plain tensors, into the form of a fresh state, with the same bits from there on."""
@@ -102,8 +105,8 @@ def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshSh
     assert not differing(random_run(case.rule, mesh, driver), outcome)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @over_runs(SMALL)
 def test_inputs_and_state_are_not_modified_in_place(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Neither parameters nor gradients nor states, neither in their own step nor later through an alias."""
@@ -142,9 +145,8 @@ def poor_gradients(parameters: list[Parameter]) -> Any:
     return lambda name, step, worker: values[name]
 
 
-@pytest.mark.limit(24)
-@pytest.mark.cover(1)
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(23)
 @in_both_precisions
 @over_cases()
 def test_degenerate_gradients_give_finite_parameters(
@@ -170,7 +172,7 @@ def test_degenerate_gradients_give_finite_parameters(
     assert not unknown or dtype == torch.float32, unknown
 
 
-@pytest.mark.sample(17)
+@pytest.mark.slow
 @over_cases()
 def test_nan_gradient_affects_only_its_own_matrix(case: Case) -> None:
     """Nothing raises before the run itself notices that the loss is NaN. What has no sign does not move."""
@@ -195,7 +197,8 @@ def known(value: Any) -> bool:
     return isinstance(value, str) or bool(torch.as_tensor(value).isfinite().all())
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow
+@pytest.mark.cover(34)
 @over_cases()
 def test_update_is_independent_of_other_matrices_in_the_stack(case: Case) -> None:
     """Neither on their number nor on what they hold."""
@@ -210,7 +213,8 @@ def thin(rule: Rule) -> Rule:
     return rule.model_copy(update={"rank": 1}) if getattr(rule, "rank", None) else rule
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(15)
 @in_turn
 def test_single_row_and_column_matrices_get_finite_updates(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """1 x n and m x 1, of which the first leaves all shards but one empty."""

@@ -14,6 +14,7 @@ TEACHER = {"name": "teacher", "rows": 4, "columns": 3, "batch": 2}
 SGD = {"name": "sgd", "lr": 0.01, "weight_decay": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_the_recipe_of_goyal_et_al_equals_torch_schedulers():
     rates = {"scaling": "linear", "reference_batch": 2, "warmup": 3, "warmup_from": "unscaled"}

@@ -23,7 +23,7 @@ from tests.training.optimizers.harness import DRIVERS, Cohort, Driver, Parameter
 PARAMETERS = [Parameter("a", (10, 7)), Parameter("b", (10, 7)), Parameter("d", (5, 9))]
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [{}, {"left_factor": "rcqr"}, {"left_factor": "cqr", "cqr_warmup": 2}], ids=str)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
@@ -150,6 +150,7 @@ SIDED: list[LowRankOptimizer] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize("rule", SIDED, ids=lambda rule: rule.name)
 def test_rows_are_the_columns_of_the_transpose(rule: LowRankOptimizer, mesh: MeshShape) -> None:

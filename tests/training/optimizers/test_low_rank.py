@@ -42,7 +42,7 @@ PARAMETERS = [
 RANKS = [2, 5]
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("rank", RANKS)
 def test_dion_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int) -> None:
@@ -93,6 +93,7 @@ def diagnostics(rule: Rule, mesh: MeshShape, shape: tuple[int, int], count: int 
     return train(Coroutines(), mesh, rule, parameters, random_gradient(parameters), measure=True).observations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 def test_unit_columns_have_a_norm_between_one_and_root_r(mesh: MeshShape) -> None:
     rows = diagnostics(OrthDion(lr=0.1, rank=8, right_factor="colnorm"), mesh, (30, 22))

@@ -39,7 +39,8 @@ RULES = [
 needs_torch_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow
+@pytest.mark.cover(20)
 @everywhere
 @pytest.mark.parametrize(("rule", "form"), list(product(RULES, ["owner", "gather"])))
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Muon, form: str) -> None:
@@ -87,6 +88,7 @@ def by_us(parameter: Parameter, **options: object) -> torch.Tensor:
     return trained.parameters[parameter.name]
 
 
+@pytest.mark.slow(quick=6)
 @pytest.mark.external
 @needs_torch_muon
 @pytest.mark.parametrize("shape", [(24, 16), (6, 11)])
@@ -121,6 +123,7 @@ def test_forms_share_the_work_differently() -> None:
     assert gather.flops == 4 * owner.flops > 0
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("form", ["owner", "gather"])
 def test_the_exact_kernel_takes_the_polar_factor(driver: Driver, mesh: MeshShape, form: str) -> None:

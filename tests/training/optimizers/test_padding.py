@@ -72,8 +72,8 @@ def count_bytes(*arguments, **changes):
     return sum(entry.sent_bytes_per_worker for entry, _ in list_transfers(estimate)) / estimate.steps
 
 
-@pytest.mark.sample(8)
-@pytest.mark.exhaustive(keep=["1-64-2", "1-4-10", "2-16-3", "orth_dion-", "muon-"])
+@pytest.mark.slow(quick=8)
+@pytest.mark.cover(16, ids=["1-64-2", "1-4-10", "2-16-3", "orth_dion-", "muon-"])
 @pytest.mark.parametrize(("replicas", "shards", "matrices"), LAYOUTS)
 @pytest.mark.parametrize("name", RULES)
 def test_ledger_has_the_documented_bytes(name, replicas, shards, matrices):
@@ -81,8 +81,8 @@ def test_ledger_has_the_documented_bytes(name, replicas, shards, matrices):
     assert count_bytes(RULES[name].rule, replicas, shards, matrices) == pytest.approx(expected, rel=1e-12)
 
 
-@pytest.mark.cover(2)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(("replicas", "shards", "matrices"), LAYOUTS[:3])
 @pytest.mark.parametrize("name", ["muon", "normuon", "dion2", "dion", "orth_dion", "orth_dion all to all"])
 @pytest.mark.parametrize(("codec", "width"), [("bf16", 2), ("int8(bucket=1)", 5)])
@@ -139,7 +139,8 @@ def list_flops(estimate):
     return flops
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(10)
 @pytest.mark.parametrize("name", [name for name in RULES if "dion" in name and name[:5] not in ("dion2", "dion3")])
 def test_only_the_work_of_owners_is_charged_for_a_full_stack(name):
     """On eight shards, an owner has one matrix. All other work is proportional to their number."""
@@ -149,6 +150,7 @@ def test_only_the_work_of_owners_is_charged_for_a_full_stack(name):
     assert (2 * two - four > 1e-6) == (name != "orth_dion svd")
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [MUON, ORTH_DION, {**ORTH_DION, "orthonormalization": "all_to_all"}], ids=str)
 def test_tensor_parallel_workers_send_no_padding(optimizer):
@@ -171,7 +173,8 @@ def test_planned_memory_has_padding_only_if_it_is_sent():
     assert bare.memory.moments["none"][-1].working == padded.memory.moments["none"][-1].working
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("optimizer", "replicas", "setting"),
     [

@@ -73,7 +73,8 @@ def test_titles_tell_names_and_dummies() -> None:
     assert stacks(SGD(lr=0.1), MODEL[2:4], MeshShape(4, 1))[0].stack.title == "square0+square1"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(7)
 @pytest.mark.parametrize("rule", SPECTRAL, ids=lambda r: r.name)
 def test_the_auxiliary_rule_is_its_own(rule: Rule) -> None:
     """A whole model under a spectral rule: embeddings and vectors end exactly where plain AdamW brings them."""

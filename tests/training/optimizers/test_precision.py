@@ -97,13 +97,13 @@ def test_float64_reference_is_the_published_step():
     torch.testing.assert_close(run_method("orth_dion", 64, {}, {"dtype": "float64"}), q * r.diagonal().sign() @ u.T)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [*ORTH_DION, "ada_orth_dion", "dion", "powersgd"])
 def test_bfloat16_matches_float64(method):
     assert_matches_float64(method, 64, {}, ["bfloat16"])
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["orth_dion", "auto passes", "dion", "normuon", "dion3"])
 @pytest.mark.parametrize("scale", [1e-3, 1e3])
 def test_float16_statistics_do_not_overflow_or_underflow(method, scale):
@@ -119,7 +119,7 @@ def test_one_pass_with_a_coarse_gram_matrix_stays_bounded():
     assert 0.9 < torch.linalg.matrix_norm(update, 2) < 1.5
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["orth_dion", "all_to_all", "exact_svd"])
 @pytest.mark.parametrize(
     ("precision", "spectrum", "directions"),
@@ -144,7 +144,7 @@ def test_truncated_svd_finds_the_rank_in_float32(rank):
     assert count_directions(leading_pairs(make_gradient(decay=2, rank=rank).float(), 256)) == rank
 
 
-@pytest.mark.limit(6)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", list_methods(16))
 def test_every_method_matches_float64_in_every_precision(method):
@@ -155,7 +155,7 @@ def test_every_method_matches_float64_in_every_precision(method):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.parametrize("method", [*ORTH_DION, "orth_dion hsdp", "ada_orth_dion", "dion", "powersgd"])
 def test_rank_128_updates_match_float64(method):
     assert_matches_float64(
@@ -166,9 +166,8 @@ def test_rank_128_updates_match_float64(method):
     )
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(1, ids=["-(256|512)-", "powersgd"])
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["-(256|512)-", "powersgd"])
 @pytest.mark.parametrize(
     ("method", "columns", "rank", "decay", "precisions"),
     [

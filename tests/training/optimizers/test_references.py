@@ -100,8 +100,7 @@ RUNS = [
 
 
 @pytest.mark.external
-@pytest.mark.cover(1)
-@pytest.mark.sample(6)
+@pytest.mark.slow
 @pytest.mark.usefixtures("_drawn")
 @pytest.mark.parametrize("steps", [1, 10])
 @pytest.mark.parametrize(("name", "driver", "mesh"), RUNS)

@@ -55,8 +55,8 @@ def rule_of(name: str, rank: int, **more: Any) -> OrthDion:
     return OrthDion(lr=0.05, rank=rank, **(FAMILY[name] | more))
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(8)
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @pytest.mark.parametrize(
     ("driver", "mesh"),
     [*((Cohort(), mesh) for mesh in MESHES[:4]), (Coroutines(), MeshShape(2, 2))],
@@ -108,7 +108,7 @@ def observed(rule: OrthDion, mesh: MeshShape, steps: int = 3) -> list[dict[str, 
     return outcome.observations
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize(
     "name", ["qr_pos", "polar", "interp to polar", "svd", "qr_pos auto", "qr_pos by owners", "polar by owners"]
@@ -138,6 +138,7 @@ def test_block_qr_norm_falls_with_block_size_and_raw_signs_ascend() -> None:
     assert 0.3 < sum(float(row["sign_fraction"]) for row in raw) / len(raw) < 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["colnorm", "qr_raw", "polar", "interp", "block", "qr_pos by owners", "polar by owners"]
 )
@@ -154,7 +155,7 @@ def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> 
         torch.testing.assert_close(spans[0], spans[1], rtol=0, atol=1e-9)
 
 
-@pytest.mark.sample(8)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name and "raw" not in name])
 def test_update_is_invariant_to_left_factor_signs(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     rule, mesh = rule_of(name, 4), MeshShape(1, 2)

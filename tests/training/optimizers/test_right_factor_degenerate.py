@@ -47,8 +47,8 @@ def poor_gradient(kind: str, shape: tuple[int, int]) -> Tensor:
     return g * {"tiny": 1e-20, "huge": 1e20, "graded": 1.0}[kind] * torch.logspace(0, -6 * (kind == "graded"), shape[1])
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize(
     ("kind", "dtype"),
     [*((kind, torch.float32) for kind in POOR), ("rank one", torch.float64), ("graded", torch.float64)],
@@ -79,7 +79,8 @@ def test_degenerate_gradients_give_finite_bounded_updates(name: str, kind: str, 
     torch.testing.assert_close(trained.parameters["b"], alone.parameters["b"])
 
 
-@pytest.mark.sample(9)
+@pytest.mark.slow(quick=9)
+@pytest.mark.cover(28)
 @pytest.mark.parametrize("kind", POOR[:4])
 @pytest.mark.parametrize("name", [name for name in FAMILY if "raw" not in name and name != "colnorm"])
 def test_rank_deficient_updates_stay_in_the_gradient_span(name: str, kind: str) -> None:
@@ -97,7 +98,8 @@ def test_rank_deficient_updates_stay_in_the_gradient_span(name: str, kind: str) 
         assert move.norm() > 0.05
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow
+@pytest.mark.cover(20)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("name", FAMILY)
@@ -111,7 +113,7 @@ def test_zero_gradients_apply_only_weight_decay(driver: Driver, mesh: MeshShape,
     assert torch.equal(trained.states[0].basis, started.states[0].basis.expand_as(trained.states[0].basis))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name])
 def test_zero_padded_basis_matches_the_smaller_rank(name: str) -> None:
     """What rules with a rank per matrix build on: a padded basis steps as its own columns do, and stays padded."""

@@ -48,20 +48,24 @@ def assert_matches_reference(got, base=torch.optim.SGD, **settings):
     assert_same(got, params, 1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @on_every_mesh
 def test_every_mesh_matches_pytorch_optimizer(mesh, engine):
     assert_matches_reference(run_params(SETTINGS, mesh, engine), momentum=0.9)
 
 
+@pytest.mark.slow
 def test_pipeline_stages_share_the_norm():
     assert_matches_reference(run_params(SETTINGS, {"stages": 2, "shards": 2}, schedule="pipeline"), momentum=0.9)
 
 
+@pytest.mark.slow
 def test_the_base_can_be_a_torch_class():
     assert_matches_reference(run_params({**SETTINGS, "base": "torch.optim:Adam"}, HSDP), torch.optim.Adam)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", ["muon", {"name": "dog", "initial_distance": 1}], ids=["muon", "dog"])
 def test_a_base_that_communicates_gives_the_unsharded_result(base):
     settings = {**SETTINGS, "base": base}
@@ -73,6 +77,7 @@ def test_local_steps_take_the_second_gradient():
     assert_matches_reference(got, momentum=0.9)
 
 
+@pytest.mark.slow
 @on_every_mesh
 def test_passes_and_their_bytes_count_twice(mesh, engine):
     plain, twice = (run(make_scenario(settings, mesh, engine)) for settings in ({**BASE, "lr": 0.1}, SETTINGS))

@@ -91,9 +91,8 @@ def test_expert_parameters_keep_their_3d_shape() -> None:
     assert params["up"].shape == (5, 6, 9)
 
 
-@pytest.mark.limit(7)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (1, 4)), ("stacked", (2, 2))], ids=str)
 @pytest.mark.parametrize("rule", RULES)
 def test_stacked_matrices_train_like_separate_parameters(rule: str, mesh: tuple[int, int], engine: str) -> None:
@@ -105,11 +104,13 @@ def test_stacked_matrices_train_like_separate_parameters(rule: str, mesh: tuple[
     assert all((found[name] - x).abs().max() > 1e-3 for name, x in start.items())
 
 
+@pytest.mark.slow
 def test_every_shard_owns_its_whole_matrices() -> None:
     close(trained("orth_dion all to all", (1, 4))[1], trained("orth_dion", (1, 4))[1])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("rule", RULES)
 def test_stacked_matrices_need_no_optimizer_communication(rule: str) -> None:
     """microsoft/dion: what is sharded along a batch dimension needs no communication."""
@@ -119,6 +120,7 @@ def test_stacked_matrices_need_no_optimizer_communication(rule: str) -> None:
     assert not any(tensor.startswith(("up", "down")) for tensor in about)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["ada_orth_dion", "adadion_v1", "adadion_v2", "adadion_v3"])
 def test_adaptive_rank_optimizers_reject_stacked_matrices(rule: str) -> None:
     with pytest.raises(InputError, match=r"'up'.*adaptive ranks.*workload.roles \{up: vector\}"):

@@ -157,7 +157,7 @@ def compare(pair: Pair, package: Any, driver: Driver, mesh: MeshShape) -> None:
 
 
 @pytest.mark.external
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("driver", "mesh"), PLACES, ids=["alone", "HSDP"])
 @pytest.mark.parametrize("pair", PYTORCH_OPTIMIZER, ids=lambda pair: pair.id)
 def test_agrees_with_pytorch_optimizer(

@@ -52,9 +52,7 @@ RUNS: list[tuple[Driver, MeshShape]] = [
 
 
 @pytest.mark.external
-@pytest.mark.limit(7)
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS[1:], ids=["inline 2x2", "stacked 1x4"])
 @pytest.mark.parametrize(("path", "arguments", "matrices"), GATHERED, ids=[path for path, *_ in GATHERED])
 def test_training_matches_the_unwrapped_optimizer(
@@ -77,6 +75,7 @@ def test_training_matches_the_unwrapped_optimizer(
             assert all(torch.equal(x, y) for x, y in zip(trained.shards, twin.shards, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_lookahead_wraps_another_optimizer() -> None:
     import pytorch_optimizer
@@ -95,6 +94,7 @@ def test_lookahead_wraps_another_optimizer() -> None:
 MATRIX = [Parameter("a", (7, 4)), Parameter("b", (7, 4))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize("every_step", [False, True])
 def test_gather_traffic_is_recorded(mesh: MeshShape, every_step: bool) -> None:
@@ -172,7 +172,7 @@ STATES = [
 ]
 
 
-@pytest.mark.limit(4)
+@pytest.mark.cover(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", STATES, ids=lambda rule: rule.title)
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
@@ -223,6 +223,7 @@ def test_random_draws_are_keyed_and_leave_global_streams_alone() -> None:
     assert torch.equal(one.parameters["a"], other.parameters["a"])
 
 
+@pytest.mark.slow
 def test_workers_with_different_gradients_keep_separate_state() -> None:
     """Replicas whose gradients start to differ later, as under a schedule of local steps."""
 

@@ -64,8 +64,7 @@ def laid_out(assignment: Assignment, values: dict[str, Tensor], like: Tensor, wo
 
 
 @pytest.mark.external
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS, ids=[f"{driver.name} {mesh}" for driver, mesh in RUNS])
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES, ids=[f"{path} {said}" for path, said, _ in MODES])
 def test_train_and_eval_parameters_match_the_unwrapped_optimizer(
@@ -111,7 +110,8 @@ def judging(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: A
     return x, grad, state
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES[1:8:2], ids=[path for path, *_ in MODES[1:8:2]])
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
 def test_evaluation_has_no_side_effects_or_traffic(

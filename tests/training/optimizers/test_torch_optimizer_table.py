@@ -25,8 +25,8 @@ def rule_of(path: str, **arguments: Any) -> TorchOptimizer:
     return made(**arguments)
 
 
-@pytest.mark.limit(22)
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize("path", ELEMENTWISE)
 def test_on_shards_as_on_whole_tensors(path: str) -> None:
     rule = rule_of(path)
@@ -56,8 +56,8 @@ def variants(path: str) -> list[dict[str, Any]]:
     return [{**each, "momentum": 0.9} if "nesterov" in each and "momentum" in known else each for each in found]
 
 
-@pytest.mark.limit(22)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("path", ELEMENTWISE)
 def test_switches_do_not_change_that(path: str) -> None:
     for arguments in variants(path):

@@ -67,7 +67,7 @@ def list_transfers(outcome):
     return [[op for op in wave if hasattr(op, "payload_bytes")] for wave in outcome.ops]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow(quick=6)
 @pytest.mark.parametrize("stacked", [False, True])
 @pytest.mark.parametrize("name", DRAWN_RULES)
 def test_blocks_without_padding_match_one_block_with_it(name, stacked):
@@ -101,7 +101,7 @@ class LargestStorage(TorchDispatchMode):
         return result
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_stacked_tensors_grow_at_most_linearly_with_the_shards(name):
     def measure(shards):
@@ -194,7 +194,7 @@ def read_last_format(folder):
     return json.loads(max(folder.glob("checkpoints/*/manifest.json")).read_text())["format"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "format"),
     [({"mesh.replicas": 1, "mesh.shards": 8}, FORMAT), ({}, PADDED_FORMAT)],
@@ -208,7 +208,7 @@ def test_released_checkpoint_stays_padded_until_the_mesh_changes(changes, format
     assert list(run.steps.train_loss) == pytest.approx(json.loads((folder / "losses.json").read_text()), rel=1e-6)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("optimizer", [ORTH_DION, WARM_NUMUON], ids=["orth_dion", "numuon"])
 def test_resumed_run_can_begin_to_send_padding(optimizer, engine, tmp_path):

@@ -85,8 +85,7 @@ def purposes(wave: WaveOps) -> set[str]:
 
 
 @pytest.mark.external
-@pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("cut", CUTS)
 def test_step_time_matches_fsdp2(cut: str, reshard: bool | None) -> None:
@@ -96,15 +95,14 @@ def test_step_time_matches_fsdp2(cut: str, reshard: bool | None) -> None:
 
 
 @pytest.mark.external
-@pytest.mark.limit(4)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [*FROZEN, "Twice", "InTurns", "Unused", "Recycled"])
 def test_step_time_matches_fsdp2_with_frozen_reused_or_unused_units(model: str) -> None:
     check(scenario(Cut(model), (1, 4)))
 
 
 @pytest.mark.external
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("more", MORE.values(), ids=MORE)
 def test_step_time_matches_fsdp2_with_hsdp_checkpointing_or_accumulation(more: dict[str, Any]) -> None:
     mesh = more.get("mesh", {"replicas": 1, "shards": 4})
@@ -112,14 +110,14 @@ def test_step_time_matches_fsdp2_with_hsdp_checkpointing_or_accumulation(more: d
 
 
 @pytest.mark.external
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [2, 3])
 def test_step_time_matches_fsdp2_with_deeper_prefetch(ahead: int) -> None:
     check(scenario(CUTS["blocks"], (1, 4)), ahead)
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("cut", "ahead"), [*((cut, 1) for cut in SECONDARY_CUTS), ("blocks", 2), ("blocks", 3)])
 def test_step_time_matches_fsdp2_with_secondary_shards(cut: str, ahead: int) -> None:
     # In these models, FSDP2 issues some collectives a little earlier or later, which a second communicator exposes.

@@ -60,6 +60,7 @@ def count_payloads(run):
     return sent
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", ["global", "replica"])
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
@@ -84,7 +85,6 @@ def test_dion_clips_like_a_plain_loop_and_sends_the_closed_form(mesh, sync, engi
     assert sent["grad_clip", "shards"] == (8 * len(specs) if mesh[1] > 1 else 0)
 
 
-@pytest.mark.limit(2)
 @pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", ["global", "replica"])

@@ -41,14 +41,15 @@ def test_gradients_are_all_that_a_plain_reduction_over_replicas_sends() -> None:
         assert op.payload_bytes == op.number_bytes * sum(gradient.numbers for gradient in op.gradients)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(7)
 @pytest.mark.parametrize("name", [name for name in SETUPS if name != "ddp 4x1 adamw"])
 def test_other_reductions_stay_whole(name: str) -> None:
     """Sharded, compressed, or averaged together after the backward pass."""
     assert all(not op.gradients for op in reductions(name))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "collectives"), [("bf16", 1), ("topk(fraction=0.1)", 1), ("int8", 2)])
 def test_what_a_codec_sends_in_several_collectives_stays_whole(
     codec: str, collectives: int, monkeypatch: pytest.MonkeyPatch

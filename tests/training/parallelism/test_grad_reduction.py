@@ -73,6 +73,7 @@ def test_nothing_is_compressed_on_an_axis_of_size_one(mesh: MeshShape) -> None:
     assert compressed(both, "shards") == (set(SHAPES) if mesh.shards > 1 else set())
 
 
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("axis", ["replicas", "shards"])

@@ -132,7 +132,7 @@ def reduced(layout: Layout) -> Callable[[Worker], Any]:
     return ask
 
 
-@pytest.mark.sample(9)
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_gradients_arrive_averaged_and_in_their_rows(mesh: MeshShape, rule: Rule) -> None:

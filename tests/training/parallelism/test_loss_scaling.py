@@ -38,7 +38,7 @@ def list_scales(reports):
     return [report["loss_scale"] for report in reports]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_one_worker_follows_a_grad_scaler(seed):
     draw = random.Random(seed).choice
@@ -135,7 +135,7 @@ CONSUMERS = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", CONSUMERS)
 def test_methods_see_unscaled_gradients(name):
     base = {"steps": 3, "mesh.replicas": 2, "optimizer": {"name": "sgd", "lr": 0.05}}
@@ -179,7 +179,7 @@ def test_skipped_steps_send_the_planned_bytes(tmp_path):
     assert (flags.axis.tolist(), flags.payload_bytes.tolist()) == (["shards"] * 3, [4] * 3)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", ["pipeline", "async_server", "async_pipeline", "split_learning", "gradient_coding"])
 def test_partial_passes_keep_gradients_that_would_underflow(name, monkeypatch, tmp_path):
     """The loss is so small that its gradients vanish without scaling, while Adam's update ignores its size."""
@@ -201,7 +201,7 @@ def test_partial_passes_keep_gradients_that_would_underflow(name, monkeypatch, t
 
 
 @pytest.mark.slow
-@pytest.mark.limit(8)
+@pytest.mark.cover(8)
 @pytest.mark.parametrize("name", [name for name in CASES if name != "diff2"])
 def test_every_schedule_trains_as_in_float32(name, tmp_path):
     scaled = {"param_dtype": "float16", "reduce_dtype": "float16", "loss_scale": 64.0}

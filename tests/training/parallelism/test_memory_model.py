@@ -119,7 +119,7 @@ def test_peak_memory_matches_the_fsdp2_memory_tracker(name: str, dtype: torch.dt
 
 
 @pytest.mark.external
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor:UserWarning")
 @pytest.mark.parametrize(
     ("name", "dtype", "way", "size"),

@@ -68,7 +68,7 @@ def real(file: str, model: str, sizes: tuple[int, int]) -> list[int]:
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
 @pytest.mark.parametrize("model", CHAINS)
 def test_buckets_are_those_of_ddp(model: str, sizes: tuple[int, int]) -> None:
@@ -80,7 +80,7 @@ def test_buckets_are_those_of_ddp(model: str, sizes: tuple[int, int]) -> None:
 
 
 @pytest.mark.external
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
 @pytest.mark.parametrize("model", ["Net", "Twice"])
 def test_a_root_around_all_units_has_its_place_in_the_buckets(model: str, sizes: tuple[int, int]) -> None:

@@ -112,7 +112,7 @@ def fake(chosen: Scenario, task: Task) -> list[Seen]:
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2), (4, 1)], ids=str)
 def test_recorded_collective_counts_match_comm_debug_mode(mesh: tuple[int, int]) -> None:
     """PyTorch's own counter of collectives agrees with what is noted here."""
@@ -133,8 +133,7 @@ def assert_same(cut: Cut, mesh: tuple[int, int] = (1, 4), **changes: Any) -> Non
 
 
 @pytest.mark.external
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("cut", CUTS)
 def test_ledger_matches_fsdp2_collectives(cut: str, mesh: tuple[int, int]) -> None:
@@ -142,7 +141,7 @@ def test_ledger_matches_fsdp2_collectives(cut: str, mesh: tuple[int, int]) -> No
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [True, False])
 @pytest.mark.parametrize("cut", CUTS)
 def test_ledger_matches_fsdp2_with_reshard_after_forward(cut: str, reshard: bool) -> None:
@@ -153,8 +152,7 @@ SECONDARY_CUTS = CUTS | {model: Cut(model) for model in ("Twice", "InTurns", "Un
 
 
 @pytest.mark.external
-@pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mesh", "size", "more"),
     [
@@ -183,7 +181,7 @@ def test_wire_codecs_match_the_fsdp2_mixed_precision_policy(wire: dict[str, str]
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("model", FROZEN)
 def test_ledger_matches_fsdp2_with_frozen_parameters(model: str, reshard: bool | None) -> None:

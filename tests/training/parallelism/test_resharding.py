@@ -86,8 +86,8 @@ def assert_unbroken(route, tolerance=1e-9, **settings) -> None:
     torch.testing.assert_close(train(route, **settings).params, unbroken.params, rtol=0, atol=tolerance)
 
 
-@pytest.mark.limit(24)
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(("case", "route"), list(zip(CASES, cycle(ROUTES))), ids=lambda x: getattr(x, "id", x))
 def test_optimizer_resumes_on_other_meshes(case, route) -> None:
     """The result is that of an unbroken run, unless the method depends on the mesh."""
@@ -97,9 +97,8 @@ def test_optimizer_resumes_on_other_meshes(case, route) -> None:
         assert_unbroken(ROUTES[route], optimizer=case.rule, evaluation={"ema": 0.5})
 
 
-@pytest.mark.limit(5)
-@pytest.mark.exhaustive(keep=["dion$", "muon$", "adam"])
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1, ids=["dion$", "muon$", "adam"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_reshard_round_trip_preserves_optimizer_state(case) -> None:
     route = [(2, 3, "inline"), (2, 2, "stacked", "owners"), (2, 3, "inline")]
@@ -111,8 +110,8 @@ def test_reshard_round_trip_preserves_optimizer_state(case) -> None:
         torch.testing.assert_close(moved.params, train(route[:1], 5, optimizer=case.rule).params, rtol=0, atol=1e-12)
 
 
-@pytest.mark.limit(16)
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_reshard_round_trip_preserves_compression_state(name) -> None:
     route, settings = (
@@ -126,7 +125,7 @@ def test_reshard_round_trip_preserves_compression_state(name) -> None:
     torch.testing.assert_close(moved.states, unbroken.states, rtol=0, atol=0)
 
 
-@pytest.mark.cover(1)
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(
@@ -195,6 +194,7 @@ def test_resharding_with_lora_and_dropout_matches_an_uninterrupted_run() -> None
     assert_unbroken([(4, 1, "inline"), (1, 3, "inline")], workload=workload, accumulate=True)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "workload",
@@ -274,7 +274,8 @@ class Momentum(Rule):
         return x - lr * momentum, pack(momentum)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("route", ["inline", "mixed"])
 @pytest.mark.parametrize("container", ["tensor", "tuple", "nested", "none"])
 def test_custom_state_may_be_in_any_container(container, route) -> None:

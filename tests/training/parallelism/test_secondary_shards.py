@@ -56,6 +56,7 @@ def test_groups_are_consecutive_and_other_axes_are_unchanged():
         assert mesh.place(axis, 10) == MeshShape(2, 6).place(axis, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lockstep", [True, False])
 def test_bytes_and_time_equal_the_closed_form(train, lockstep):
     run = train({"engine.lockstep": lockstep, "overlap.policy": "none"})
@@ -70,6 +71,7 @@ def test_bytes_and_time_equal_the_closed_form(train, lockstep):
     assert list(rows["end_seconds"] - rows["start_seconds"]) == pytest.approx(list(rows["payload_bytes"] / 2 / FAST))
 
 
+@pytest.mark.slow
 def test_a_group_that_spans_sites_uses_their_links(train):
     run = train({"mesh.shards": 8, KEY: 4})
     padded = run.record.bytes_by("axis")["secondary_shards",] * 4 / 3
@@ -90,7 +92,7 @@ def test_a_second_backward_pass_gathers_from_all_shards():
     assert [op.axis for op in gathers] == ["shards"] * 4 + ["secondary_shards"] * 4 + ["shards"] * 4
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["Twice", "Net"])
 def test_engines_agree_and_training_is_unchanged(train, model):
     run = train(HSDP, Cut(model))

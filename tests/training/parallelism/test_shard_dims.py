@@ -51,7 +51,7 @@ def train(*scenarios):
     return params
 
 
-@pytest.mark.limit(2)
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
@@ -70,6 +70,7 @@ def test_training_is_the_same_as_on_dimension_0(settings):
     torch.testing.assert_close(train(scenario), train(make_scenario(shard_dim=None, **settings)), rtol=0, atol=1e-9)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [ADAMW, DION], ids=["adamw", "dion"])
 def test_resuming_is_exact_and_may_change_the_dimension(optimizer):

@@ -102,12 +102,15 @@ def train(streaming, wrap=lambda program: program, **settings):
         return list(engine.steps(1, scenario.steps)), params_sha256(engine.parameters())
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_streamed_decoder_gives_the_same_bits_and_operations(name):
     assert train(True, **SETTINGS[name]) == train(False, **SETTINGS[name])
 
 
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -145,13 +148,14 @@ def test_actors_that_read_an_unloaded_parameter_name_the_setting(tmp_path, warm_
         )
 
 
+@pytest.mark.slow
 def test_a_split_weight_is_streamed():
     workload = describe_module("Plain", split={"blocks.*.0.weight": 3})
     assert train(True, workload=workload) == train(False, workload=workload)
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(("name", "lora"), [("llama", 2), *((name, None) for name in ARCHITECTURES)])
 def test_a_streamed_transformers_model_gives_the_same_bits_and_operations(name, lora, monkeypatch):
     def resume(stream):
@@ -169,7 +173,7 @@ def test_a_streamed_transformers_model_gives_the_same_bits_and_operations(name, 
 
 
 @pytest.mark.slow
-@pytest.mark.limit(6)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if configure(name).lockstep])
 def test_every_lockstep_schedule_gives_the_same_bits_and_operations(name):
     settings = configure(name, workload=DECODER | {"depth": 2}, steps=4).to_dict()
@@ -190,6 +194,7 @@ def test_actors_that_stream_and_resume_a_module_with_dropout_equal_one_process(t
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", [DECODER, describe_module("Plain")], ids=["decoder", "module"])
 def test_a_process_holds_the_parameters_and_gradients_of_one_block(monkeypatch, workload):
     alive = weakref.WeakKeyDictionary()
@@ -219,6 +224,7 @@ def test_a_process_holds_the_parameters_and_gradients_of_one_block(monkeypatch, 
         assert all(len(part[0]) <= 1 for part in engine._block.iter_parameters())
 
 
+@pytest.mark.slow
 def test_passes_that_run_beside_other_transfers_keep_their_operations():
     class Overlapping(ProgramWrapper):
         def __init__(self, program):
@@ -243,6 +249,8 @@ def test_passes_that_run_beside_other_transfers_keep_their_operations():
     assert run(True) == run(False)
 
 
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
@@ -272,6 +280,7 @@ def test_an_offloaded_module_can_still_train_whole():
         assert (list(engine.steps(1, 2)), params_sha256(engine.parameters())) == train(False, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ValueError("from the model"), RunError("from the model")])
 def test_an_error_in_one_workers_pass_is_raised_and_ends_all_threads(monkeypatch, error):
     calls = iter(range(10))
@@ -308,6 +317,7 @@ def test_each_worker_keeps_its_thread(monkeypatch):
     assert len(threads) == 2
 
 
+@pytest.mark.slow
 def test_a_streamed_pass_keeps_the_callers_autocast():
     def train_in_bfloat16(streaming):
         with make_engine(make_scenario(streaming)) as engine, torch.autocast("cpu", torch.bfloat16):
@@ -335,6 +345,7 @@ def test_layers_that_forward_freezes_and_thaws_train_as_in_a_plain_loop(name, un
         torch.testing.assert_close(engine.parameters(), dict(model.state_dict()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "streaming", "kind", "text"),
     [
@@ -360,6 +371,7 @@ def test_the_command_that_resumes_a_failed_streamed_run_turns_streaming_off(monk
     assert resumed.summary["params_sha256"] == train(False)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", [DECODER, describe_module("Plain")], ids=["decoder", "module"])
 def test_a_step_frees_the_old_parameters_without_the_garbage_collector(workload):
     with make_engine(make_scenario(True, workload=workload)) as engine:

@@ -31,6 +31,8 @@ def make_stack(rule):
     return a
 
 
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(
     ("rule", "simulated", "real"),
     [
@@ -60,7 +62,7 @@ def test_smallest_batch_follows_from_behavior_or_a_declaration(rule, simulated, 
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_built_in_optimizers_pass_the_trials_that_they_are_spared(case):
     stack = Stack.of(("a", "b"), SHAPE, SHAPE[0] // 2, 2, MeshShape(2, 2), 0.0)
@@ -94,6 +96,7 @@ def estimate(rule, policy="dataflow"):
     return plan(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "is_held"),
     [

@@ -29,7 +29,7 @@ def with_batch_norm(mesh, **changes):
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(1, 1), (1, 2), (2, 1)], ids=str)
 def test_the_model_and_its_statistics_equal_those_of_swa_utils(mesh, engine):
@@ -61,6 +61,7 @@ def train(tmp_path, name, **changes):
     return simdist.run(chosen, tmp_path / name, progress=False)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("average", [{"ema": 0.6}, {"swa": SWA}], ids=["ema", "swa"])
 @pytest.mark.parametrize(
@@ -74,7 +75,8 @@ def test_replicas_that_always_synchronize_each_keep_the_synchronous_average(tmp_
     assert each.summary["final_val_loss"] == pytest.approx(synchronous.summary["final_val_loss"], rel=1e-10)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("schedule", ["every_step", {"name": "diloco", "every": 2}, {"name": "lookahead", "every": 2}])
 def test_the_average_is_the_mean_of_the_models_that_a_run_without_it_has(schedule):
     common = {"workload": TEACHER, "steps": 7, "schedule": schedule}
@@ -86,6 +88,7 @@ def test_the_average_is_the_mean_of_the_models_that_a_run_without_it_has(schedul
     assert steps == [False, False, False, True, False, True, False]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "gossip"])
 def test_the_saved_model_has_the_reported_loss_and_a_resume_keeps_its_bits(tmp_path, schedule):

@@ -31,8 +31,8 @@ def build_scenario(settings):
     return override(scenario((2, 2), steps=2, accumulate=3), settings)
 
 
+@pytest.mark.slow
 @pytest.mark.cover(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -41,6 +41,7 @@ def test_updates_equal_those_of_fsdp(layout, method, engine):
     close(Trained(override(base, LAYOUTS[layout])).params, Trained(base).params, 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sharding", "scatters"), [("optimizer", 1), ("gradients", 7)])
 def test_bytes_equal_the_closed_form(sharding, scatters):
     chosen = build_scenario({"mesh.sharding": sharding, "accumulate": 7})

@@ -71,6 +71,7 @@ def test_swa_recomputes_statistics_for_a_model_that_clamps_a_parameter():
     assert params["norm.running_mean"].tolist() == pytest.approx([3, 3, 3], abs=0.5)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["async_server", "gradient_coding"])
 def test_a_server_with_all_training_features_resumes_exactly(schedule, tmp_path):

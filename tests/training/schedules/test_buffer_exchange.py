@@ -23,7 +23,7 @@ def configure(schedule, steps, **changes):
     return scenario(schedule, steps, workload=workload, **changes)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
 @pytest.mark.parametrize(
     ("schedule", "shares"),
     [
@@ -51,7 +51,7 @@ def test_messages_count_their_buffers_without_a_codec(schedule, shares, tmp_path
 MEDIAN = {"compression": {"replicas": "median"}}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("schedule", "changes"),
     [

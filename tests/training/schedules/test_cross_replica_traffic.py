@@ -73,7 +73,7 @@ def rows(trained: Trained) -> Counter[tuple[object, ...]]:
     return found
 
 
-@pytest.mark.limit(6)
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (2, 2)), ("stacked", (3, 1))], ids=str)
 @pytest.mark.parametrize("setting", SETTINGS)
@@ -90,7 +90,7 @@ def test_when_gradients_cross_changes_no_bit_and_no_byte(setting: str, mesh: tup
 BATCHED = ["muon", "normuon", "dion", "orth_dion", "dion2", "ef21_muon"]
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 2), (3, 1)], ids=str)
 @pytest.mark.parametrize("optimizer", BATCHED)
@@ -134,7 +134,7 @@ def crossings(mesh: tuple[int, int], optimizer: str, depth: int, **changes: Any)
     return plan(override(chosen, serial)).times[0].collectives["replicas"]
 
 
-@pytest.mark.limit(10)
+@pytest.mark.cover(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", optimizers.names())
 def test_a_step_crosses_as_often_as_the_catalogue_says(optimizer: str) -> None:
@@ -145,7 +145,8 @@ def test_a_step_crosses_as_often_as_the_catalogue_says(optimizer: str) -> None:
         assert crossings(mesh, optimizer, depth) == expected, (mesh, depth)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(18)
 @pytest.mark.parametrize("optimizer", optimizers.names())
 def test_asked_to_average_once_no_rule_crosses_more_often_for_more_blocks(optimizer: str) -> None:
     cell, _ = stated()[optimizer]
@@ -162,6 +163,7 @@ def test_batches_cross_twice_each(depth: int) -> None:
     assert crossings((2, shards), "dion", depth, matrix_batches="owners") == 1 + 2 * batches
 
 
+@pytest.mark.slow
 def test_a_communicator_carries_one_batch_at_a_time() -> None:
     chosen = scenario((2, 2), {"name": "dion", "rank": 2}, matrix_batches="owners", steps=1)
     waves = [[op for op in wave if isinstance(op, CollectiveOp)] for wave in plan(chosen).ops[0]]

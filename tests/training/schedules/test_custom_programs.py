@@ -120,6 +120,7 @@ def test_a_stopped_run_has_the_bytes_of_its_steps_under_every_network() -> None:
         assert one.summary["sent_bytes_total"] == run.steps.sent_bytes_total.iloc[-1]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["every_step", "diloco", "gossip"])
 def test_computing_and_the_rest_add_up_to_the_run(schedule: str) -> None:

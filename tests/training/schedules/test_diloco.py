@@ -58,7 +58,7 @@ def plain(chosen: Scenario) -> dict[str, Tensor]:
     return {name: torch.stack([copy[name].detach() for copy in copies]).mean(0) for name in anchor}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(1, 1), (2, 1), (3, 2)], ids=str)
 def test_training_matches_the_reference_loop(mesh: tuple[int, int], engine: str) -> None:
@@ -66,7 +66,7 @@ def test_training_matches_the_reference_loop(mesh: tuple[int, int], engine: str)
     close(Trained(chosen).params, plain(chosen))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(4, 1), (2, 2)], ids=str)
 def test_averaging_after_every_sgd_step_equals_synchronous_training(mesh: tuple[int, int]) -> None:
     sgd = {"name": "sgd", "lr": 0.05}
@@ -74,12 +74,13 @@ def test_averaging_after_every_sgd_step_equals_synchronous_training(mesh: tuple[
     close(Trained(local).params, Trained(scenario(mesh, workload=TEACHER, steps=7, optimizer=sgd)).params)
 
 
+@pytest.mark.slow
 def test_replicas_send_nothing_before_the_first_sync() -> None:
     apart = Trained(diloco((3, 2), every=8))
     assert {axis for _, _, axis, *_ in rows(apart)} == {"shards"}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire", "size"), [("fp64", 8), ("bf16", 2)])
 @pytest.mark.parametrize("mesh", [(3, 1), (2, 2)], ids=str)
 def test_each_sync_sends_one_all_reduce_of_the_model(mesh: tuple[int, int], wire: str, size: int) -> None:
@@ -93,6 +94,7 @@ def test_each_sync_sends_one_all_reduce_of_the_model(mesh: tuple[int, int], wire
         assert sent == (2 * (replicas - 1) * held * size * shards if step % EVERY == 0 else 0)
 
 
+@pytest.mark.slow
 def test_parameters_are_bitwise_stable_after_a_sync_at_negligible_lr() -> None:
     """To the bit, although three replicas cannot be averaged so: the parameters are what the outer step made."""
     met = Trained(diloco((3, 1), steps=EVERY, dtype="float32"))
@@ -126,13 +128,14 @@ def test_compressed_sync_sends_fewer_bytes_and_still_trains(method: dict[str, An
     assert compressed.reports[-1]["train_loss"] < 0.95 * compressed.reports[0]["train_loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_resuming_is_exact(engine: str) -> None:
     resumes_to_the_same_bits(half_done(schedule={"name": "diloco", "every": 2}, engine={"name": engine}))
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 def test_ray_equals_inline(cluster: None) -> None:
     inline = Trained(diloco((4, 1), dtype="float32"))
     for actors in (1, 2, 4):
@@ -164,12 +167,14 @@ def test_plan_skips_repeated_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert carried_out == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_plan_notes_a_step_count_that_ends_between_syncs() -> None:
     for steps, every in ((1, 3), (4, 3), (3, 3)):
         lines = plan(diloco((2, 1), every, steps=steps)).notes
         assert [f"--set steps={every}" in line for line in lines] == [True] * (steps != every)
 
 
+@pytest.mark.slow
 def test_demo_scales_updates_by_the_outer_learning_rate() -> None:
     """By none at all, nothing would ever move."""
     trained = Trained(diloco((2, 1), steps=EVERY, compression={"replicas": {"name": "demo"}}))

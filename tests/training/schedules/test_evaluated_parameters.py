@@ -76,7 +76,8 @@ def alive(chosen: Scenario) -> tuple[dict[str, Tensor], list[float]]:
     return {name: p.detach() for name, p in params.items()}, losses
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(6)
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 @pytest.mark.parametrize("changes", RUNS, ids=NAMES)
 def test_the_model_is_judged_where_the_class_says(optimizer: dict[str, Any], changes: dict[str, Any]) -> None:
@@ -89,6 +90,7 @@ def test_the_model_is_judged_where_the_class_says(optimizer: dict[str, Any], cha
     assert [loss if loss is None else float(loss) for loss in losses] == pytest.approx(wanted, rel=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 def test_torch_optimizer_with_modes_is_rejected_if_replicas_differ(optimizer: dict[str, Any]) -> None:
     with pytest.raises(InputError, match=rf"optimizer: .*'{optimizer['name']}'.*'diloco'"):
@@ -96,7 +98,7 @@ def test_torch_optimizer_with_modes_is_rejected_if_replicas_differ(optimizer: di
 
 
 @pytest.mark.slow
-@pytest.mark.cover(1)
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
 @pytest.mark.parametrize("changes", RUNS, ids=NAMES)
 def test_validation_does_not_disturb_training(optimizer: dict[str, Any], changes: dict[str, Any]) -> None:

@@ -40,6 +40,7 @@ def losses(chosen: Scenario) -> list[tuple[float, ...]]:
     return [tuple(report[key] for key in ("val_loss", "val_loss_each") if key in report) for report in reports]
 
 
+@pytest.mark.slow
 def test_each_mode_averages_the_per_replica_losses() -> None:
     """Held to the parameters that workers hold; after their meeting all have the same."""
     chosen = scenario(DILOCO, "each")
@@ -56,6 +57,7 @@ def test_each_mode_averages_the_per_replica_losses() -> None:
             assert (max(each) - min(each) > 1e-4) == (outcome.step != 3)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [{"replicas": 4}, {"replicas": 2, "shards": 2}], ids=str)
 def test_both_mode_matches_the_mean_and_each_modes(mesh: dict[str, int]) -> None:
@@ -66,6 +68,7 @@ def test_both_mode_matches_the_mean_and_each_modes(mesh: dict[str, int]) -> None
         assert one == pytest.approx(other, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_both_mode_writes_both_losses_to_the_steps_table(tmp_path: Path) -> None:
     """Replicas that gossip; the loss is convex, so that their mean is better than they are."""
     folder = run(scenario("gossip", "both"), tmp_path / "run", progress=False)
@@ -88,6 +91,7 @@ def test_resumed_run_has_the_same_losses(schedule: Any, of: str, tmp_path: Path)
     assert ended(folder) == ended(whole)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "of"), [(DILOCO, "both"), ("gossip", "each")], ids=["diloco", "gossip"])
 def test_ray_equals_inline(schedule: Any, of: str, tmp_path: Path, warm_actors: None) -> None:

@@ -25,6 +25,7 @@ def to_networkx(graphs, index=0):
     return nx.from_dict_of_lists(dict(enumerate(graphs.get_mixing(index).targets)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_matrices_are_doubly_stochastic_and_senders_match_receivers(graph):
     for replicas in range(1, 13):
@@ -37,6 +38,7 @@ def test_matrices_are_doubly_stochastic_and_senders_match_receivers(graph):
             assert sent == {(j, i) for i, own in enumerate(sources) for j in own if j != i}
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     ("graph", "expected"),
@@ -77,6 +79,7 @@ def test_random_graphs_have_the_requested_degrees():
     assert abs(edges - 0.2 * 4950) < 4 * math.sqrt(4950 * 0.2 * 0.8)
 
 
+@pytest.mark.slow
 def test_a_random_peer_is_uniform_and_chosen_with_the_edge_probability():
     graphs = build(4, graph="random_peer", edge_probability=0.3)
     matrices = np.stack([get_matrix(graphs, index) for index in range(1000)])
@@ -121,7 +124,8 @@ def test_the_spectral_gap_of_a_regular_graph_follows_from_the_spectrum_of_networ
     assert graphs.compute_spectral_gap() == pytest.approx(1 - eigenvalues[-2], abs=1e-8)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("graph", ["matching", "random_peer", "erdos_renyi"])
 def test_the_gap_of_a_redrawn_graph_predicts_the_mean_squared_consensus_distance(graph):
     graphs, x = build(9, graph=graph, edge_probability=0.3, redraw=True), np.arange(9.0) - 4

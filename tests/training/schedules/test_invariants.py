@@ -240,7 +240,8 @@ def test_bytes_between_replicas_equal_the_closed_form(name, plain):
     assert run.ledger[run.ledger.axis != "shards"].sent_bytes_total.sum() == CASES[name].sent
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "sparta", "dipaco", "async_local_sgd"])
 def test_the_outer_codec_applies_only_to_parameter_changes(name, train):
     ledger = train(name, wire={"outer": "bf16"}).ledger
@@ -250,7 +251,8 @@ def test_the_outer_codec_applies_only_to_parameter_changes(name, train):
 
 
 # A plan cannot know when AdAdaGrad's batch grows, or the sizes of FedZip's messages.
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(9)
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name not in ("adadagrad", "fedzip")])
 def test_a_plan_has_the_bytes_and_times_of_the_run(name, plain):
     run = plain(name)
@@ -266,8 +268,8 @@ OTHER_TIMING = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap"
 
 # CI runs at least one schedule of each family.
 @pytest.mark.slow
-@pytest.mark.exhaustive(
-    keep=[
+@pytest.mark.cover(
+    ids=[
         "^(slowmo|streaming_diloco|sparta|mt_dao|async_local_sgd|adadagrad)$",
         "^(gossip|dadao|fedavg|subspace|monna|fsgld)$",
     ]
@@ -287,14 +289,14 @@ def test_run_resumed_on_ray_equals_a_retimed_inline_run(name, train, composed, w
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^async_server"])
+@pytest.mark.cover(ids=["^async_server"])
 @pytest.mark.parametrize("name", BY_ACTOR_KIND)
 def test_ray_equals_inline(name, train, composed, warm_actors):
     assert_same_run(train(name, **compose(name), engine={"name": "ray", "actors": 2}), composed(name))
 
 
-@pytest.mark.limit(8)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("name", TIMELESS)
 def test_stacked_equals_inline_up_to_rounding(name, train, plain):
     stacked, inline = train(name, engine={"name": "stacked"}), plain(name)
@@ -303,7 +305,7 @@ def test_stacked_equals_inline_up_to_rounding(name, train, plain):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^streaming_diloco"])
+@pytest.mark.cover(ids=["^streaming_diloco"])
 @pytest.mark.parametrize("name", CASES)
 def test_resuming_after_every_step_is_exact(name, train, composed):
     run = train(name, on_step=lambda row: True, **compose(name))
@@ -317,7 +319,7 @@ FIXED_LENGTH = {"diff2", "single_merge", "async_pipeline", "async_mesh"} | (CASE
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^(gossip|scaffold|pipeline|qsr|async_server|async_pipeline)$"])
+@pytest.mark.cover(1, ids=["^(gossip|scaffold|pipeline|qsr|async_server|async_pipeline)$"])
 @pytest.mark.parametrize("name", CASES)
 def test_extended_run_equals_a_straight_run_or_is_rejected(name, train, composed):
     run = train(name, **compose(name), steps=3, checkpoint={"every": 1})
@@ -334,7 +336,7 @@ def test_extended_run_equals_a_straight_run_or_is_rejected(name, train, composed
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^(modest|async_server)$"])
+@pytest.mark.cover(ids=["^(modest|async_server)$"])
 @pytest.mark.parametrize("name", [name for name in CASES if not configure(name).lockstep])
 def test_stopped_run_has_the_model_that_its_last_step_evaluated(name, train):
     run = train(name, on_step=lambda row: row["step"] == 3, **compose(name))
@@ -349,7 +351,7 @@ def test_stopped_run_has_the_model_that_its_last_step_evaluated(name, train):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^diloco"])
+@pytest.mark.cover(ids=["^diloco"])
 @pytest.mark.parametrize("name", TIMELESS)
 def test_retiming_equals_a_fresh_run(name, train, composed):
     recorded, fresh = composed(name), train(name, **compose(name), **OTHER_TIMING)
@@ -363,8 +365,7 @@ SELECTING = {"sparta", "streaming_diloco"}
 
 
 @pytest.mark.slow
-@pytest.mark.limit(2)
-@pytest.mark.exhaustive(keep=["^(every_step|diloco|streaming_diloco|des_loc|noloco|gossip)$"])
+@pytest.mark.cover(2, ids=["^(every_step|diloco|streaming_diloco|des_loc|noloco|gossip)$"])
 @pytest.mark.parametrize(
     "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]
 )
@@ -379,7 +380,7 @@ def test_pipelined_training_matches_the_unstaged_model(name, train):
     pd.testing.assert_frame_equal(staged.steps[columns], whole.steps[columns], rtol=0, atol=1e-10)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["100kbit/s", "100Mbit/s"])
 def test_non_blocking_collectives_take_the_same_time_without_lockstep(bandwidth, train):
     network = {"bandwidth": bandwidth, "latency": "10us", "collectives": "ring"}
@@ -400,9 +401,8 @@ def build_dataset():
 
 
 @pytest.mark.slow
-@pytest.mark.limit(6)
-@pytest.mark.exhaustive(
-    keep=["^(every_step|diloco|des_loc|gossip|dadao|modest|fedavg|split_learning|gradient_coding|async_[a-z_]+)$"]
+@pytest.mark.cover(
+    1, ids=["^(every_step|diloco|des_loc|gossip|dadao|modest|fedavg|split_learning|gradient_coding|async_[a-z_]+)$"]
 )
 @pytest.mark.parametrize(
     "name", [name for name, case in CASES.items() if "workload" not in (case.changes or {}) and name != "diff2"]
@@ -415,9 +415,8 @@ def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
     assert math.isfinite(run.summary["final_val_loss"])
 
 
-@pytest.mark.limit(2)
-@pytest.mark.slow
 @pytest.mark.cover(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "des_loc", "lookahead", "gossip"])
 @pytest.mark.parametrize(
     "optimizer",
@@ -437,6 +436,7 @@ def test_optimizer_that_would_discard_synchronization_is_rejected(train):
         train("local_sgd", optimizer={"name": "ef21_muon", "lr": 0.02, "rank": 2, "server": "topk"})
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["streaming_diloco", "lookahead", "slowmo"])
 def test_resuming_on_more_shards_continues_the_run(name, train):

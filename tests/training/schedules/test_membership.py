@@ -74,6 +74,7 @@ def test_a_joiner_downloads_the_state_that_replicas_have_in_common(schedule, cop
     assert count_bytes(finished, "rejoin") == {3: copies * MODEL_BYTES}
 
 
+@pytest.mark.slow
 def test_events_that_cancel_out_change_nothing(tmp_path):
     plain = scenario({"name": "diloco", "every": 3}, 2, steps=4)
     elastic = scenario(DILOCO | {"membership": events((1, 0, "leave"), (3, 0, "join"), (99, 1, "crash"))}, 2, steps=4)
@@ -94,7 +95,8 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 def test_joiners_and_survivors_end_a_round_with_the_same_model(variant):
     settings = {"schedule": DILOCO, "evaluation": {"of": "both", "every": 0}} | VARIANTS[variant]
     losses = [report for report in trained(scenario(**settings)).reports if report["val_loss"] is not None]
@@ -140,6 +142,7 @@ def read_attendance(folder, row):
     return Membership(path=str(path)).list_attendance(2, 1001, 0, lambda step: True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cell", "step"),
     [("6E+00", 6), ("6,00E+00", 6), ("1.200E+01", 12), ("1.000", 1000), ("1,000.00", 1000), ("1 000", 1000)],
@@ -161,6 +164,7 @@ def test_invalid_cells_are_rejected_with_their_line(row, column, tmp_path):
         read_attendance(tmp_path, row)
 
 
+@pytest.mark.slow
 def test_random_events_follow_their_rates_and_leave_somebody():
     def count_present(rates, seed):
         attendance = Membership(rates=rates).list_attendance(8, 2000, seed, lambda step: True)

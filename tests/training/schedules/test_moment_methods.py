@@ -71,6 +71,7 @@ def count_moment_elements(trained):
 # From github.com/Iacob-Alexandru-Andrei/torchtitan at 24d9ef90, torchtitan/experiments/fl: DesLocController on two
 # threads with these periods, around torch.optim.Adam and AggMoAdopt (lr 0.01, second-moment decay 0.95, eps 1e-8), for
 # nine steps on TEACHER's batches. The numbers are the distance of each mean parameter from its initial value.
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(
     ("schedule", "distances"),
@@ -117,11 +118,13 @@ def test_des_loc_is_the_plain_loop(optimizer, engine):
     close(trained.params, run_torch(trained, lambda p: torch.optim.Adam(p, 0.01, (0.9, 0.95)), None, synchronize))
 
 
+@pytest.mark.slow
 def test_des_loc_without_moments_is_local_sgd():
     never = {"name": "des_loc", "every": 2, "first_moment_every": "never", "second_moment_every": "never"}
     close(train(never).params, train({"name": "local_sgd", "every": 2}).params, 0)
 
 
+@pytest.mark.slow
 def test_the_momentum_bound_does_not_change_local_adam():
     local_adam = {"name": "des_loc", "every": 2, "first_moment_every": 2, "second_moment_every": 2}
     close(train(local_adam).params, train(local_adam | {"bound_momentum": False}).params, 0)
@@ -136,8 +139,8 @@ def test_the_momentum_bound_is_reached_by_geometric_gradients():
 
 
 # TEACHER has two 9 x 8 matrices and a vector of 9, whose rows are padded to 12 on four shards.
-@pytest.mark.sample(1)
-@pytest.mark.limit(4)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(
     ("optimizer", "expected"),
     [
@@ -185,7 +188,7 @@ def test_only_torch_classes_with_adams_moments_are_bounded(name, bounded):
 # -- MT-DAO -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weight", "plain", "with_momentum"),
     [
@@ -207,6 +210,7 @@ def test_mt_dao_runs_adopt_for_the_auxiliary_parameters_of_muon():
     assert sent == {"momentum_0": 153, "square": 9}
 
 
+@pytest.mark.slow
 def test_mt_dao_notes_that_it_replaces_the_first_beta():
     (note,) = review(MT_DAO)
     assert "betas[0] = 0.9" in note
@@ -256,6 +260,7 @@ def test_savic_in_every_step_is_rmsprop_on_the_global_batch():
     close(savic.params, Trained(scenario((2, 1), workload=TEACHER, steps=7, optimizer=rmsprop)).params)
 
 
+@pytest.mark.slow
 def test_savic_with_a_constant_preconditioner_is_local_sgd():
     savic = train({"name": "savic", "every": 3, "floor": 100}, optimizer=SGD | {"lr": 1})
     close(savic.params, train({"name": "local_sgd", "every": 3}, optimizer=SGD).params)

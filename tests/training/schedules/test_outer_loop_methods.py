@@ -40,7 +40,7 @@ TORCHFT = {
 
 
 @pytest.mark.external
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(("delay", "alpha"), TORCHFT)
 def test_streaming_diloco_matches_torchft(delay, alpha):
     trained = train({"name": "streaming_diloco", "every": 6, "fragments": 2, "delay": delay, "alpha": alpha})
@@ -93,7 +93,7 @@ REDUCTIONS = {
 
 
 @pytest.mark.slow
-@pytest.mark.limit(4)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("case", REDUCTIONS)
 def test_reduces_to_a_simpler_method(case):
     schedule, simpler, settings = REDUCTIONS[case]
@@ -105,6 +105,7 @@ def test_lookahead_is_diloco_on_one_replica():
     close(train("lookahead", (1, 2)).params, train(diloco, (1, 2)).params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "resets"), [({**LOCAL, "warmup": 4}, False), ({"name": "slowmo", "every": 3, "momentum": 0}, True)]
 )
@@ -129,6 +130,7 @@ def test_post_local_sgd_and_slowmo_match_a_reference_loop(schedule, resets):
     close(trained.params, mean)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["strided", "sequential"])
 @pytest.mark.parametrize("fragments", [2, 3, 5, 99])
 def test_fragments_cover_each_parameter_once(fragments, pattern):
@@ -146,6 +148,7 @@ def test_a_delay_beyond_the_period_is_rejected():
         configure({**STREAMING, "delay": 4})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "key"), [("muloco", "optimizer.name"), ("qsr", "lr_schedule.shape")])
 def test_settings_that_defeat_the_method_get_a_note(schedule, key):
     chosen = configure(schedule)

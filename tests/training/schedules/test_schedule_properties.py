@@ -67,7 +67,7 @@ def ran(out: str, **changes: Any) -> simdist.Run:
     return simdist.run(Scenario.from_dict({**BASE, **changes}), out, progress=False)
 
 
-@pytest.mark.limit(4)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_worker_by_worker_is_as_lock_step(case: str) -> None:
@@ -78,7 +78,7 @@ def test_worker_by_worker_is_as_lock_step(case: str) -> None:
     pd.testing.assert_series_equal(*sent)
 
 
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "case"),

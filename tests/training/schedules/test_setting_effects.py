@@ -106,7 +106,7 @@ PREREQUISITES = {
 
 def mark_case(index, case):
     """Keep every 19th case without ``--all-cases``. The marker ``cover`` takes minutes to sample this grid."""
-    return pytest.param(*case, marks=[pytest.mark.exhaustive] if index % 19 else [])
+    return pytest.param(*case, marks=[pytest.mark.cover(0)] if index % 19 else [])
 
 
 @cache
@@ -137,8 +137,8 @@ def test_every_section_is_changed_or_neutral():
     assert {*changed, *NEUTRAL, "schedule"} == Scenario.model_fields.keys()
 
 
-@pytest.mark.sample(2)
-@pytest.mark.limit(50)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(("name", "shards", "key"), [mark_case(*item) for item in enumerate(GRID)])
 def test_changed_setting_takes_effect_or_is_named(name, shards, key, measure, measure_baseline):
     # The default overlap sends so small a model in one bucket, and is itself a change from a policy without effect.

@@ -108,6 +108,7 @@ def test_a_step_sees_the_same_examples_however_they_are_dealt_out(engine: str) -
         assert other.reports[-1]["val_loss"] == pytest.approx(found[0].reports[-1]["val_loss"], abs=1e-12)
 
 
+@pytest.mark.slow
 def test_what_is_judged_depends_neither_on_the_batch_nor_on_the_workers() -> None:
     """To the bit: the same weights have the same validation loss."""
     frozen = {"optimizer": {"name": "sgd", "lr": 1e-30}, "dtype": "float32", "steps": 1}
@@ -134,7 +135,7 @@ ACCUMULATING = [
 ]
 
 
-@pytest.mark.limit(4)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("mesh", "engine", "sync"), ACCUMULATING, ids=str)
 def test_micro_batches_are_like_as_many_workers(mesh: tuple[int, int], engine: str, sync: str) -> None:
@@ -177,6 +178,7 @@ def test_modules_accumulate_with_their_buffers_and_draws() -> None:
 # -- clipping ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 def test_clipping_does_not_depend_on_the_mesh(engine: str) -> None:
@@ -248,7 +250,7 @@ def test_a_plan_counts_the_memory_that_checkpointing_leaves() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_the_model_is_judged_by_the_average_of_its_parameters(mesh: tuple[int, int], engine: str) -> None:
@@ -269,7 +271,7 @@ def test_the_model_is_judged_by_the_average_of_its_parameters(mesh: tuple[int, i
 # -- weight decay -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "torch.optim:AdamW", "muon"])
 def test_weight_decay_goes_where_the_groups_say(optimizer: str) -> None:
     """Without a gradient's share: what decays is seen in how far parameters shrink."""
@@ -284,6 +286,7 @@ def test_weight_decay_goes_where_the_groups_say(optimizer: str) -> None:
         torch.testing.assert_close(other[name] - one[name], 0.01 * decay * x, rtol=0, atol=1e-15)
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_groups_of_torchs_adamw_decay_alike() -> None:
     chosen = scenario((1, 2), weight_decay_groups={"blocks.*": 0.3, "embed": 0.1})
@@ -333,7 +336,7 @@ def test_mixed_precision_sends_what_fsdp2_sends(mesh: tuple[int, int], policy: d
     sends_what_fsdp2_sends(chosen)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda p: "-".join(p.values()))
 def test_mixed_precision_computes_in_the_format_and_trains_in_the_runs(policy: dict[str, str]) -> None:
     """One worker, so that nothing is summed: a plain loop that casts what FSDP2 casts."""

@@ -21,7 +21,7 @@ def test_a_handle_may_come_and_go(initial, saved):
     assert repr(from_plain(State(0, handle=initial), to_plain(State(0, handle=saved))).handle) == repr(saved)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lockstep", [True, False])
 @pytest.mark.parametrize("schedule", [EagerDiLoCo(), StaleAverage(every=1)])
 def test_a_run_resumes_with_handles_that_it_did_not_start_with(schedule, lockstep, tmp_path):
@@ -47,6 +47,7 @@ class UnequalProgram(RoundsProgram):
         return state
 
 
+@pytest.mark.slow
 def test_unequal_requests_show_their_difference_and_a_remedy_that_works(tmp_path):
     with pytest.raises(RunError, match=r"flops=700\.0.*flops=701\.0.*engine\.lockstep=false"):
         simdist.run(configure("diloco", mesh=PAIR, schedule=Unequal()), tmp_path / "a", progress=False)

@@ -8,6 +8,7 @@ import torch
 from simdist._src.worker.codecs.bit_packing import pack, unpack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 5, 7, 8, 11, 12, 16, 20])
 @pytest.mark.parametrize("count", [1, 2, 3, 7, 8, 9, 50])
 def test_what_is_packed_comes_back(bits: int, count: int) -> None:

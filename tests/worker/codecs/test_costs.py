@@ -35,8 +35,8 @@ def test_only_numbers_that_travel_as_they_are_cost_nothing(name: str, dtype: tor
             assert min(cost.flops, cost.memory_bytes, cost.kernels) > 0
 
 
-@pytest.mark.limit(15)
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover(13)
 @pytest.mark.parametrize("name", [name for name in CATALOGUE if not codec_named(name).lossless(torch.float32)])
 @settings(max_examples=15)
 @given(length=st.integers(1, 3000), more=st.integers(1, 3000), count=st.integers(2, 64))

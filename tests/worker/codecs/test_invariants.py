@@ -40,7 +40,7 @@ def test_label_parses_back_to_the_codec(codec: Codec) -> None:
     assert codecs.get(codec.name) is type(codec)
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow(quick=11)
 def test_payloads_have_the_stated_bytes(case: tuple[Codec, Stated]) -> None:
     codec, stated = case
     for length in LENGTHS:
@@ -54,8 +54,8 @@ def test_payloads_have_the_stated_bytes(case: tuple[Codec, Stated]) -> None:
         assert all(part.shape[:2] == (2, 3) for part in payload)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(9)
+@pytest.mark.slow
+@pytest.mark.cover(31)
 @pytest.mark.parametrize("dtype", FORMATS)
 def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -> None:
     for length in LENGTHS:
@@ -66,7 +66,8 @@ def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -
             assert found.isfinite().all()
 
 
-@pytest.mark.sample(17)
+@pytest.mark.slow
+@pytest.mark.cover(50)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_batched_encoding_equals_per_message_encoding(codec: Codec, dtype: torch.dtype) -> None:
     for length in (1, 7, 45):
@@ -80,6 +81,7 @@ def test_batched_encoding_equals_per_message_encoding(codec: Codec, dtype: torch
                     assert torch.equal(together[r, f], alone)
 
 
+@pytest.mark.slow
 def test_noise_broadcasts_across_messages(codec: Codec) -> None:
     """Groups of an axis draw the same noise: it has size one where they are counted."""
     x = spread(2, 3, 20)
@@ -91,6 +93,7 @@ def test_noise_broadcasts_across_messages(codec: Codec) -> None:
     assert torch.equal(codec.round_trip(x, begin)[1], codec.round_trip(x[1], seeded()))
 
 
+@pytest.mark.slow
 def test_round_trip_is_deterministic_given_the_seed(codec: Codec) -> None:
     x = spread(3, 50)
     assert torch.equal(codec.round_trip(x, seeded(4)), codec.round_trip(x, seeded(4)))
@@ -98,7 +101,7 @@ def test_round_trip_is_deterministic_given_the_seed(codec: Codec) -> None:
         assert torch.equal(codec.round_trip(x), codec.round_trip(x, seeded(5)))
 
 
-@pytest.mark.sample(28)
+@pytest.mark.slow(quick=28)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_zeros_are_preserved_as_declared(case: tuple[Codec, Stated], dtype: torch.dtype) -> None:
     codec, stated = case
@@ -110,7 +113,8 @@ def test_zeros_are_preserved_as_declared(case: tuple[Codec, Stated], dtype: torc
     assert found.any()
 
 
-@pytest.mark.sample(36)
+@pytest.mark.slow(quick=36)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_non_finite_values_propagate_only_to_their_message(
@@ -127,6 +131,7 @@ def test_non_finite_values_propagate_only_to_their_message(
             assert seen.tolist() == [False, True, False]
 
 
+@pytest.mark.slow
 def test_input_is_not_modified_in_place(codec: Codec) -> None:
     x = spread(2, 40)
     before, version = x.clone(), x._version
@@ -135,6 +140,7 @@ def test_input_is_not_modified_in_place(codec: Codec) -> None:
     assert x._version == version
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_round_trip_commutes_with_power_of_two_scaling(codec: Codec, dtype: torch.dtype) -> None:
     x = spread(2, 30, dtype=dtype)
@@ -149,7 +155,8 @@ def test_round_trip_commutes_with_negation_unless_stochastic(codec: Codec) -> No
     assert torch.equal(codec.round_trip(-x, seeded()), -codec.round_trip(x, seeded()))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(34)
 def test_error_satisfies_the_declared_contraction_bound(case: tuple[Codec, Stated]) -> None:
     """What error feedback needs, on average over the noise."""
     codec, stated = case
@@ -177,7 +184,7 @@ def test_unbiased_codecs_equal_the_input_in_expectation(case: tuple[Codec, State
     assert ((found.mean(0) - message).abs() <= 4 * sigma + 1e-6).all()
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
 def test_codecs_declared_biased_have_measurable_bias(case: tuple[Codec, Stated]) -> None:
     """The law above would see it: its message is not on the lattice of those that round to the nearest."""
     codec, stated = case
@@ -186,6 +193,7 @@ def test_codecs_declared_biased_have_measurable_bias(case: tuple[Codec, Stated])
     assert stated.unbiased or stated.whole or missed > 1e-6
 
 
+@pytest.mark.slow
 def test_lossless_codecs_round_trip_exactly(case: tuple[Codec, Stated]) -> None:
     codec, stated = case
     for length in (1, 8, 45):

@@ -133,8 +133,8 @@ def time_method(changes, mesh, device, width):
     return estimate.busy["optimizer"] + estimate.compressing
 
 
-@pytest.mark.cover(2)
-@pytest.mark.sample(8)
+@pytest.mark.slow(quick=8)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize(("device", "width"), [("cpu-core", 64), ("cpu-core", 1024), ("h100", 64), ("h100", 4096)])
 @pytest.mark.parametrize("mesh", [(2, 4), (4, 1), (3, 2)], ids=str)
 @pytest.mark.parametrize("name", PAIRS)

@@ -77,7 +77,7 @@ class TracingCodec(Scaled):
         return super().encode(traces.leave(x) * x, noise)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     "changes",
     [

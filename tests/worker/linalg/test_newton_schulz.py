@@ -13,6 +13,7 @@ from simdist.program.random import normal
 RANGES = {"jordan": (0.67, 1.14), "microsoft": (0.97, 1.04), "polar_express": (0.85, 1.15)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RANGES)
 def test_singular_values_end_near_one_along_the_same_vectors(name: str) -> None:
     x = normal((256, 512), 0, "x")

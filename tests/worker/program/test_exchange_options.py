@@ -22,6 +22,7 @@ each_split = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @each_split
 def test_one_hop_saves_latency_at_equal_bytes(split):
     two, one = (plan_cycle(**split, **{"network.latency": 10, "mesh.one_hop": hop}) for hop in (False, True))

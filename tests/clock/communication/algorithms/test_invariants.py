@@ -26,8 +26,8 @@ def spelled(phase: Phase, step: int) -> list[tuple[int, ...]]:
     return list(zip(*(column.tolist() for column in phase.moves(step).messages()), strict=True))
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
+@pytest.mark.cover(17)
 @every_plan
 @every_op
 def test_every_rank_receives_the_collective_result(name: str, op: str) -> None:
@@ -38,7 +38,8 @@ def test_every_rank_receives_the_collective_result(name: str, op: str) -> None:
             deliver(op, payload, members, root, plan.phases(op, payload, members, root))
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
+@pytest.mark.cover(19)
 @every_plan
 @settings(max_examples=30)
 @given(
@@ -57,7 +58,8 @@ def test_rounds_send_the_bytes_of_the_closed_form(
     check_bytes(plan, op, payload, members, root)
 
 
-@pytest.mark.sample(35)
+@pytest.mark.slow(quick=35)
+@pytest.mark.cover("pairs")
 @every_plan
 @every_op
 @pytest.mark.parametrize("members", [33, 64])
@@ -78,7 +80,8 @@ def check_bytes(plan: Plan, op: str, payload: int, members: int, root: int) -> N
     assert sum(received) == plan.total_sent(op, payload, members, root) >= least_total(op, payload, members)
 
 
-@pytest.mark.sample(73)
+@pytest.mark.slow(quick=73)
+@pytest.mark.cover("pairs")
 @every_plan
 @every_op
 @pytest.mark.parametrize("members", [2, 5, 8, 13])
@@ -92,7 +95,7 @@ def test_round_count_satisfies_the_fan_in_lower_bound(name: str, op: str, member
         assert (most + 1) ** sum(repeat for _, repeat in rounds) >= members
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow(quick=13)
 @every_plan
 @settings(max_examples=15)
 @given(op=st.sampled_from(OPS), members=st.integers(2, 12), chunk=st.integers(0, 300), rest=st.integers(0, 3))
@@ -102,7 +105,7 @@ def test_phases_marked_alike_repeat_the_same_messages(name: str, op: str, member
             assert all(spelled(phase, step) == spelled(phase, 0) for step in range(phase.steps))
 
 
-@pytest.mark.sample(89)
+@pytest.mark.slow(quick=89)
 @every_plan
 @every_op
 def test_an_empty_payload_moves_no_bytes(name: str, op: str) -> None:
@@ -184,7 +187,7 @@ def test_round_counts_for_eight_ranks_match_the_docs(name: str) -> None:
     assert {op: sum(repeat for _, repeat in plan.rounds(op, 800, 8)) for op in OPS} == ROUNDS[name]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @settings(max_examples=40)
 @given(data=st.data(), op=st.sampled_from(OPS), payload=st.integers(0, 300), members=st.integers(2, 14))
 @pytest.mark.parametrize("kind", [Ring, TwoLevel, DoubleBinaryTree])

@@ -49,7 +49,7 @@ def by_messages(op: str, payload: int, members: int) -> dict[str, float]:
     }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("profile", PROFILES)
 @settings(max_examples=25)
 @given(

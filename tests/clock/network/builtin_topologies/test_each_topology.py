@@ -85,6 +85,7 @@ def between_halves(form: Form) -> float:
     return value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 def test_closed_forms(form: Form) -> None:
     network = form.topology.network(form.hosts)
@@ -94,6 +95,7 @@ def test_closed_forms(form: Form) -> None:
     assert between_halves(form) == form.between_halves
 
 
+@pytest.mark.slow
 def test_latencies_between_two_hosts() -> None:
     """What the docstrings say, link by link."""
     assert Star(latency=1).network(3).route(0, 2).latency == 2
@@ -130,6 +132,7 @@ def test_star_joins_every_host_to_the_switch_by_its_own_links() -> None:
 NEEDED: dict[str, dict[str, Any]] = {"file": {"path": "net.json"}, "wan": {"regions": {"a": 1}}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, kind in topologies.items() if kind.has_uplinks])
 def test_upload_is_the_rate_towards_the_network(name: str) -> None:
     network = topologies.get(name).model_validate({"bandwidth": 8e6, "upload": 2e6, "latency": 0}).network(16)
@@ -287,6 +290,7 @@ def test_all_servers_of_a_rail_optimised_network_are_alike() -> None:
             ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cards", [1, 2, 4])
 def test_gpus_of_a_server_never_leave_it_to_reach_each_other(cards: int) -> None:
     """Also where the network is said to have no latency, and they share a card."""

@@ -31,6 +31,7 @@ def test_every_topology_is_registered_by_its_own_name_and_says_what_it_is_in_a_l
         assert kind.model_fields["topology"].default == name
 
 
+@pytest.mark.slow
 @each_sample
 def test_graphs_are_deterministic(sample: Sample) -> None:
     one, other = (sample.topology.graph(sample.workers) for _ in range(2))
@@ -38,12 +39,14 @@ def test_graphs_are_deterministic(sample: Sample) -> None:
     assert list(one.edges(data=True)) == list(other.edges(data=True))
 
 
+@pytest.mark.slow
 @each_sample
 def test_settings_survive_a_saved_scenario(sample: Sample) -> None:
     saved = parse_yaml(dump_yaml(to_plain_data(sample.topology, [])), "a test")
     assert type(sample.topology).model_validate(saved) == sample.topology
 
 
+@pytest.mark.slow
 @each_sample
 def test_every_worker_has_a_host_and_every_host_one_cluster(sample: Sample) -> None:
     topology, network = sample.topology, sample.network
@@ -54,6 +57,7 @@ def test_every_worker_has_a_host_and_every_host_one_cluster(sample: Sample) -> N
     assert sorted(host for cluster in topology.clusters(count) for host in cluster) == sorted(hosts)
 
 
+@pytest.mark.slow
 @each_sample
 def test_hosts_are_joined_and_no_link_leads_back_to_where_it_starts(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
@@ -61,6 +65,7 @@ def test_hosts_are_joined_and_no_link_leads_back_to_where_it_starts(sample: Samp
     assert nx.number_of_selfloops(graph) == 0
 
 
+@pytest.mark.slow
 @each_sample
 def test_workers_of_an_island_are_no_farther_from_each_other_than_from_others(sample: Sample) -> None:
     network = sample.network
@@ -70,6 +75,7 @@ def test_workers_of_an_island_are_no_farther_from_each_other_than_from_others(sa
     assert not near or not far or max(near) <= min(far)
 
 
+@pytest.mark.slow
 @each_sample
 def test_directions_are_alike_where_links_are(sample: Sample) -> None:
     graph = sample.topology.graph(sample.topology.hosts_needed(sample.workers))
@@ -106,7 +112,7 @@ def ends(link: str) -> str:
     return "<->".join(sorted(link.split("<->")))
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "ending"), [(to_json, "json"), (to_graphml, "graphml"), (to_yaml, "yaml")])
 @each_sample
 def test_a_network_that_went_through_a_file_has_the_same_routes_and_rates(

@@ -42,6 +42,7 @@ def star(path: Path, text: str, bandwidth: Any = "20Mbit/s", **settings: Any) ->
 SAID = [(0.0, 20 * MBIT), (5.0, 2.5 * MBIT)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "settings"),
     [
@@ -161,6 +162,7 @@ def test_units_that_are_none_are_refused() -> None:
 # -- numbers that are meant in Mbit/s ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("numbers", "own"),
     [
@@ -197,6 +199,7 @@ def test_one_value_with_a_unit_says_nothing_of_the_others(tmp_path: Path) -> Non
     assert network.sharing.capacities_at(5)[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "own"), [(1e6, 1e9), (5e6, 1e9), (25e6, 10e9), (64e3, 1e6), (56e3, 1e5), (10, 100)])
 def test_plain_numbers_that_may_be_bits_are_bits(tmp_path: Path, rate: float, own: float) -> None:
     network = star(tmp_path / "trace.csv", f"seconds,bandwidth\n0,{rate:.0f}\n1,{rate / 2:.0f}\n", own)

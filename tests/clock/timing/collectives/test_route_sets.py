@@ -75,8 +75,8 @@ CASES = [
 ]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize(("name", "kind", "plan"), CASES)
 def test_route_set_times_match_per_round_simulation(
     name: str, kind: str, plan: str, monkeypatch: pytest.MonkeyPatch

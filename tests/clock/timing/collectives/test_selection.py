@@ -71,7 +71,7 @@ def test_selection_is_cached_per_group_shape() -> None:
     ]
 
 
-@pytest.mark.sample(17)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", collectives.names())
 @pytest.mark.parametrize("op", OPS)
 def test_equivalent_groups_get_the_same_algorithm(name: str, op: str) -> None:
@@ -89,7 +89,7 @@ def test_equivalent_groups_get_the_same_algorithm(name: str, op: str) -> None:
                 assert plan.total_sent(op, 10_000, len(group)) >= 0
 
 
-@pytest.mark.sample(38)
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
 def test_selector_time_estimate_matches_the_simulation(sample: Sample, op: str) -> None:
@@ -99,8 +99,8 @@ def test_selector_time_estimate_matches_the_simulation(sample: Sample, op: str) 
     assert told == pytest.approx(seconds(sample.network, (1, sample.workers), Ring(), op, 12_345), rel=1e-12)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
 def test_auto_is_never_slower_than_its_candidates(sample: Sample, op: str) -> None:

@@ -41,7 +41,7 @@ def streams(name: str, members: int, payload: int) -> list[tuple[str, Plan, Stre
     return [(op, plan, stream) for op, plan, stream in found if stream is not None]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STREAMED)
 @given(members=st.integers(2, 13), payload=st.integers(0, 10**6))
 @settings(max_examples=25)
@@ -55,7 +55,7 @@ def test_stream_edges_and_bytes_match_the_rounds(name: str, members: int, payloa
             assert set(zip(stream.edges.source.tolist(), stream.edges.target.tolist(), strict=True)) == pairs
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STREAMED)
 @given(members=st.integers(2, 13), payload=st.integers(0, 10**9), more=st.floats(0, 1), far=st.floats(0, 1))
 @settings(max_examples=25)
@@ -135,8 +135,8 @@ TOPOLOGIES = {
 MESHES = [(1, 16), (2, 8), (8, 2), (4, 4), (16, 1)]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("plan", ["ring", "double_binary_tree", "nccl", "nccl(gpu=a100)"])
 @pytest.mark.parametrize(
     ("name", "mesh"),

@@ -61,7 +61,7 @@ def test_windows_keep_the_laws(size: float, first: float, wire: float, way: floa
     assert now >= (wire + compute_delay(size, size, first, wire, way)) * (1 - 1e-9)
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", ["ring", "gloo", "direct", "double_binary_tree", "halving_doubling"])
 @pytest.mark.parametrize("op", ["all_reduce", "all_gather", "all_to_all", "broadcast"])
 def test_only_the_first_collective_of_a_kind_pays_and_all_clocks_agree(plan: str, op: str) -> None:
@@ -168,7 +168,7 @@ def test_nccl_has_two_connections_a_ring_and_four_mebibytes_on_each() -> None:
         assert priced(ocean, 2, "nccl", "all_gather", 2 * size) == pytest.approx(size / under_way * 0.16, rel=0.01)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
 @pytest.mark.parametrize("plan", ["ring", "gloo", "direct", "nccl", "double_binary_tree"])
 @pytest.mark.parametrize("op", ["all_reduce", "all_to_all", "broadcast"])
 def test_all_clocks_wait_for_full_windows_alike(plan: str, op: str) -> None:
@@ -208,6 +208,7 @@ def test_a_message_within_a_host_without_links_has_no_delay() -> None:
     assert compute_message_delay(network, 0, 2, MIB) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collectives", ["ring", "nccl(buffer=256KiB)"])
 def test_parallel_connections_multiply_every_limit_on_the_bytes_in_flight(collectives):
     def plan_seconds(**network):

@@ -115,6 +115,7 @@ def test_waiting_costs_at_most_the_coefficient_and_only_while_there_is_compute()
     assert time_lost(far, 2, 0.1)[0] == pytest.approx(2 / 100 * 0.1)
 
 
+@pytest.mark.slow
 def test_contention_has_no_effect_without_overlap() -> None:
     for setup, case in SETUPS.items():
         one, none = (priced(recorded(setup), NoOverlap(), case.mesh, share) for share in (1.0, 0.0))
@@ -125,8 +126,8 @@ def test_contention_has_no_effect_without_overlap() -> None:
 # -- laws -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(4)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @each_case
 def test_more_contention_is_never_faster_and_never_slower_than_no_overlap(setup: str, policy: str) -> None:
     """No collective takes more of its workers than it lasts, and the graph always has something to go on with.
@@ -142,7 +143,8 @@ def test_more_contention_is_never_faster_and_never_slower_than_no_overlap(setup:
         assert times[-1] <= priced(step, NoOverlap(), mesh, 0.0, NETWORKS[name]).duration * (1 + 1e-12), name
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow
+@pytest.mark.cover(25)
 @each_case
 def test_more_bandwidth_is_never_slower(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -154,7 +156,7 @@ def test_more_bandwidth_is_never_slower(setup: str, policy: str) -> None:
         assert faster <= slower * (1 + 1e-12)
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow
 @each_case
 def test_contention_keeps_compute_time_and_hides_no_more_communication(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh

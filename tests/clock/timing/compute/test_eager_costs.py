@@ -33,6 +33,7 @@ def test_every_bucket_repeats_the_call_but_never_outlasts_the_whole():
     assert [_share_seconds(quarter, whole, MODEL) for whole in (140.0, 8.0)] == [110, 8]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_the_smallest_jobs_updates_are_within_a_factor_of_three():
     jobs = pd.read_csv(MEASURED).query("width == 64 and depth == 2").set_index("method")

@@ -31,17 +31,20 @@ def model(flops: float = 1e9, memory: float | None = None, profile: Profile | No
 # -- roofline ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(OPS, PEAKS, PEAKS)
 def test_never_faster_than_arithmetic_or_memory_alone(op: ComputeOp, flops: float, memory: float) -> None:
     seconds = model(flops, memory).roofline(op)
     assert seconds == max(model(flops).roofline(op), op.memory_bytes / memory)
 
 
+@pytest.mark.slow
 @given(OPS, PEAKS, PEAKS, st.floats(1.0, 1e3), st.floats(1.0, 1e3))
 def test_higher_peaks_are_never_slower(op: ComputeOp, flops: float, memory: float, more: float, wider: float) -> None:
     assert model(flops * more, memory * wider).roofline(op) <= model(flops, memory).roofline(op)
 
 
+@pytest.mark.slow
 @given(OPS, PEAKS)
 def test_without_a_memory_rate_only_arithmetic_counts(op: ComputeOp, flops: float) -> None:
     assert model(flops).roofline(op) == op.flops / flops
@@ -89,6 +92,7 @@ def entry_of(op: ComputeOp, profile: Profile) -> tuple[str, str | None] | None:
     return next((key for key in found if key in profile), None)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(steps(), PROFILES)
 def test_what_is_measured_adds_up_and_the_rest_is_roofline(step: StepOps, profile: Profile) -> None:
@@ -106,6 +110,7 @@ def test_what_is_measured_adds_up_and_the_rest_is_roofline(step: StepOps, profil
     assert total == {key: pytest.approx(profile[key], rel=1e-12, abs=0.0) for key in total}
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(steps(), st.floats(1e-3, 1e3))
 def test_a_total_is_shared_in_proportion_to_the_roofline(step: StepOps, measured: float) -> None:
@@ -122,6 +127,7 @@ def test_a_total_is_shared_in_proportion_to_the_roofline(step: StepOps, measured
             assert after[place] == pytest.approx(measured / len(forward)), "nothing to go by: equal shares"
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(steps(), PROFILES)
 def test_what_is_measured_does_not_depend_on_the_device(step: StepOps, profile: Profile) -> None:
@@ -149,6 +155,7 @@ def straggling(fixed: tuple[float, ...], slowness: list[tuple[float, ...]]) -> C
     return ComputeModel(1e9, fixed, stragglers=lambda step: slowness[step - 1])
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(FIXED, SLOWNESS)
 def test_a_synchronous_step_takes_as_long_as_its_slowest_worker(
@@ -164,6 +171,7 @@ def test_a_synchronous_step_takes_as_long_as_its_slowest_worker(
         assert now == pytest.approx(2.0 * math.fsum(slowest), rel=1e-12)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(FIXED, SLOWNESS)
 def test_without_a_barrier_every_worker_goes_at_its_own_pace(
@@ -185,6 +193,7 @@ def test_without_a_barrier_every_worker_goes_at_its_own_pace(
         assert clock.clock(worker) == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.slow
 @given(FIXED, SLOWNESS, st.permutations(range(3)))
 def test_permuted_workers_have_permuted_slowness(
     fixed: tuple[float, ...], slowness: list[tuple[float, ...]], order: list[int]

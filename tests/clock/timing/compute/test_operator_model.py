@@ -28,6 +28,7 @@ def describe_linear(tokens, inputs, outputs, format="bfloat16"):
     return ComputeOp(2.0 * tokens * inputs * outputs, purpose="forward", format=format, operators=operators)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("software", SOFTWARE)
 @pytest.mark.parametrize("device", GPUS)
 def test_efficiency_grows_with_the_shape_and_stays_below_the_peak(device, software):

@@ -94,7 +94,7 @@ def test_presets_are_those_of_the_data_sheets() -> None:
     assert devices.get("v100").peak() == devices.get("v100").peak("float16") == 125e12
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("name", devices.names())
 def test_all_that_is_known_is_listed_with_its_source(call: Call, name: str) -> None:
     device = devices.get(name)
@@ -246,7 +246,7 @@ def draws(model: Stragglers, steps: int = 400, workers: int = 50) -> list[float]
     return [value for step in range(1, steps + 1) for value in slowness(step)]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("sigma", [0.1, 0.5, 1.0])
 def test_lognormal_slowness_has_mean_one_and_the_stated_spread(sigma: float) -> None:
     found = draws(Lognormal(sigma=sigma))
@@ -275,6 +275,7 @@ def test_occasional_stragglers_come_as_often_as_stated() -> None:
     assert found.count(3.0) / len(found) == pytest.approx(0.2, abs=4 * math.sqrt(0.2 * 0.8 / len(found)))
 
 
+@pytest.mark.slow
 def test_a_synchronous_step_with_occasional_stragglers_has_the_stated_mean() -> None:
     """(1 + (factor - 1) (1 - (1 - p)^n)) c."""
     slowness = Occasional(probability=0.05, factor=5.0).slowness(8)
@@ -374,7 +375,7 @@ def refused(answer: tuple[int, str], *fragments: str) -> None:
         assert fragment in message, message
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow(quick=7)
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [
@@ -406,7 +407,7 @@ def test_bad_settings(call: Call, scenario: str, changes: list[str], fragments: 
     refused(call("check", scenario, *(f"--set=compute.{change}" for change in changes)), *fragments)
 
 
-@pytest.mark.sample(9)
+@pytest.mark.slow(quick=9)
 @pytest.mark.parametrize(
     ("text", "fragments"),
     [
@@ -439,7 +440,7 @@ def test_bad_profiles(call: Call, scenario: str, tmp_path: Path, text: str, frag
     refused(call("check", scenario, f"--set=compute.profile={file}"), str(file), *fragments)
 
 
-@pytest.mark.sample(9)
+@pytest.mark.slow(quick=9)
 @pytest.mark.parametrize(
     ("rows", "fragments"),
     [

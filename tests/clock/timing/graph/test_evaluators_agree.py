@@ -152,7 +152,8 @@ def test_the_closed_evaluation_never_contradicts_the_replay(
 RECORDED = [*((setup, "fixed") for setup in SETUPS), *(("hsdp 2x2 powersgd", way) for way in VARYING if way != "fixed")]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(12)
 @pytest.mark.parametrize(("setup", "way"), RECORDED)
 def test_on_recorded_steps(setup: str, way: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -180,6 +181,7 @@ def test_groups_that_begin_almost_together_late_in_a_run() -> None:
     assert_same_times(fast, exact, clock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", ["ddp 4x1 adamw", "fsdp 1x4 adamw", "fsdp 1x4 orth_dion"])
 def test_one_communicator_at_a_time_needs_no_replay(setup: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """So that the laws above speak of the closed evaluation, and re-timing stays fast."""
@@ -252,7 +254,7 @@ def test_without_overlap_a_step_is_what_the_timeline_makes_of_its_waves(
     check_against_the_timeline(step, network, data.draw(meshes(workers)), plan, compute, data.draw(lags(workers)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_recorded_steps_without_overlap_on_the_timeline(setup: str) -> None:
     mesh = SETUPS[setup].mesh

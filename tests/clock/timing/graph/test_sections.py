@@ -52,6 +52,7 @@ def test_overlapping_passes_hang_together_and_the_optimizer_s_waves_do_not() -> 
     assert cuts(graph) == [(0, 1), (1, 3), (3, 11), (11, 12), (12, 13), (13, 14), (14, 15)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_a_section_comes_after_all_before_it(setup: str, policy: str) -> None:

@@ -64,7 +64,8 @@ def both(
     return lumped.run(), plain.run(), lumped
 
 
-@pytest.mark.sample(5)
+@pytest.mark.slow(quick=5)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("payload", [160_000, 160_013])
 @pytest.mark.parametrize("plan", ["ring", "direct", "gloo", "double_binary_tree"])
 @pytest.mark.parametrize("name", TOPOLOGIES)

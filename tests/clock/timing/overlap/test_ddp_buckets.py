@@ -36,6 +36,7 @@ def payloads(policy: DDP, step: StepOps) -> list[int]:
     return [task.payload_bytes for task in policy.graph(step).tasks if task.collective is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @settings(max_examples=100)
 @given(

@@ -46,7 +46,7 @@ def simulator(
 # -- what a policy keeps ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sample(27)
+@pytest.mark.slow
 @each_case
 def test_recorded_steps_run_whole_and_in_order(setup: str, policy: str) -> None:
     step = recorded(setup)
@@ -55,7 +55,7 @@ def test_recorded_steps_run_whole_and_in_order(setup: str, policy: str) -> None:
     check_order(step, graph)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @each_policy
 @settings(max_examples=15)
 @given(step=training_steps())
@@ -79,7 +79,7 @@ ANY_OP = st.one_of(
 )
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @each_policy
 @settings(max_examples=30)
 @given(step=st.lists(st.lists(ANY_OP, max_size=3).map(tuple), max_size=12).map(tuple), end=st.integers(0, 12))
@@ -89,6 +89,7 @@ def test_steps_of_any_form_run_whole(policy: Overlap, step: StepOps, end: int) -
     check_every_op_runs_once(step[:end], policy.graph(step[:end]))
 
 
+@pytest.mark.slow
 @each_case
 def test_bytes_do_not_depend_on_the_policy(setup: str, policy: str) -> None:
     assert booked(setup, POLICIES[policy]) == booked(setup, NoOverlap())
@@ -129,7 +130,8 @@ def in_turn(setup: str, policy: str) -> list[str]:
     return [names[(first + more) % len(names)] for more in (0, 2)]
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(38)
 @each_case
 def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> None:
     """With equal workers something is always under way, and all at once is no slower than one after the other.
@@ -146,7 +148,8 @@ def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> Non
         assert one.simulate(step).duration <= other.simulate(step).duration * (1 + 1e-12), name
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @each_policy
 @settings(max_examples=12)
 @given(step=training_steps(), mesh=st.sampled_from(MESHES), name=st.sampled_from(list(NETWORKS)))
@@ -201,7 +204,8 @@ def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
     return busy
 
 
-@pytest.mark.sample(7)
+@pytest.mark.slow
+@pytest.mark.cover(34)
 @each_case
 def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -211,7 +215,7 @@ def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
         assert timing.duration >= seconds * (1 - 1e-12), stream
 
 
-@pytest.mark.sample(25)
+@pytest.mark.slow
 @each_case
 def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy: str) -> None:
     """What is computed for compression may run beside the backward passes; all else takes its own time."""
@@ -226,7 +230,7 @@ def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy:
         assert timing.duration == pytest.approx(own[False] + own[True], rel=1e-12)
 
 
-@pytest.mark.sample(12)
+@pytest.mark.slow
 @each_case
 def test_computing_at_no_time_leaves_communication(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
@@ -281,7 +285,7 @@ def check_bookkeeping(timing: StepTiming) -> float:
     return timing.compute_seconds + talking - timing.hidden_comm_seconds
 
 
-@pytest.mark.sample(16)
+@pytest.mark.slow
 @each_case
 def test_recorded_steps_split_into_computing_and_exposed_communication(setup: str, policy: str) -> None:
     """Workers are equal, so none of them idles: what is not computing is exposed communication,."""
@@ -289,7 +293,7 @@ def test_recorded_steps_split_into_computing_and_exposed_communication(setup: st
     assert check_bookkeeping(timing) == pytest.approx(timing.duration, rel=1e-9)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @each_policy
 @settings(max_examples=12)
 @given(step=training_steps(), mesh=st.sampled_from(MESHES))

@@ -150,6 +150,7 @@ def buckets(policy: DDP, step: StepOps) -> list[list[int]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @settings(max_examples=50)
 @given(

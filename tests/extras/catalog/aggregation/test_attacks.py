@@ -51,7 +51,7 @@ def test_every_attack_is_listed() -> None:
     assert sorted(ATTACKS) == sorted(attacks.names())
 
 
-@pytest.mark.sample(7)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", [name for name in ATTACKS if name != "noise"])
@@ -62,6 +62,7 @@ def test_the_mean_has_what_attackers_hand_in(name: str, mesh: MeshShape, engine:
     torch.testing.assert_close(agreed(fed, 2, mesh), expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_noise_is_as_large_as_said_new_in_each_step_and_not_in_padding(mesh: MeshShape) -> None:
     fed, stacked = (

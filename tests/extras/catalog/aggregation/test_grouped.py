@@ -38,6 +38,7 @@ def review(settings):
     return build_job(scenario, build_task(scenario)).notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_longest_pattern_wins_then_role_then_default_in_any_order(order):
     groups = {"*": "fp16", "hidden": "int8", "vectors": "int4", "co*": "bf16", "c*": "sign"}
@@ -46,7 +47,7 @@ def test_longest_pattern_wins_then_role_then_default_in_any_order(order):
     assert {op.tensor: op.codec for op in fed.collectives} == expected
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_each_group_equals_its_method_alone(mesh, engine):
@@ -57,6 +58,7 @@ def test_each_group_equals_its_method_alone(mesh, engine):
         assert all(torch.equal(one[name], other[name]) for one, other in zip(together, alone, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [*MESHES, MeshShape(7, 1)], ids=str)
 def test_codec_rounds_the_mean_and_sends_its_closed_form(mesh):
     fed = feed(Grouped(groups={"wide": "int16"}), mesh, random_gradient(), steps=1)

@@ -42,6 +42,7 @@ def test_mixing_before_each_rule_equals_byzfl(rule, recorded):
     assert result.tolist() == pytest.approx(recorded, abs=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_stacked_vectors_are_aggregated_as_gradients_are(case):
     rule, reference = CASES[case]

@@ -23,12 +23,14 @@ def compute_residual(params, x):
 DATA = [[[6**0.5, 0], [0, 2**0.5]], [[1, 1], [0, 2]]]
 
 
+@pytest.mark.slow
 def test_fedpg_step_equals_the_closed_form():
     problem = pose({"basis": [[0.5**0.5]] * 2}, compute_residual, lambda i, _: DATA[i])
     found = train(problem, 1, 2, schedule=load("federated_pca").FedPCA(every=1))
     assert_close(found["basis"], tensor([[3], [2]]) / 13**0.5)
 
 
+@pytest.mark.slow
 def test_fedpe_descends_the_augmented_lagrangian():
     def excess(u):
         return (u.T @ u - 1).relu() ** 2
@@ -50,6 +52,7 @@ def test_fedpe_descends_the_augmented_lagrangian():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("radius", [0, 0.1])
 def test_pgd_lowers_a_logistic_margin_by_the_radius_times_the_l1_norm(radius):
     problem = pose({"w": [1, -2]}, lambda p, x: (-x @ p["w"]).exp().log1p().mean(), lambda *_: [[3, 1]])

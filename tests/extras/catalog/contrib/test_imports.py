@@ -25,6 +25,7 @@ def test_each_file_is_one_listed_method():
     assert {name: cls.model_fields["name"].default for name, cls in listed.items()} == {name: name for name in PATHS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", CONTRIBUTED)
 def test_file_uses_only_public_names(file):
     nodes = list(ast.walk(tree_of(file)))
@@ -39,6 +40,7 @@ def test_file_uses_only_public_names(file):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", CONTRIBUTED)
 def test_file_has_at_most_120_lines_after_its_imports(file):
     body = [node for node in tree_of(file).body[1:] if not isinstance(node, ast.Import | ast.ImportFrom)]

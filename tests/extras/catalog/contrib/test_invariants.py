@@ -36,7 +36,7 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["quick", "dp_ftrl"])
+@pytest.mark.cover(1, ids=["quick", "dp_ftrl"])
 @pytest.mark.parametrize("extent", ["quick", "full"])
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in METHODS.items() for name in names])
 def test_method_passes_the_checks(kind, name, extent, warm_actors):

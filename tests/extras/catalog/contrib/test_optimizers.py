@@ -82,6 +82,7 @@ RECORDED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.external
 @pytest.mark.parametrize(("optimizer", "expected"), RECORDED)
 def test_parameters_equal_those_of_the_authors_code(optimizer, expected):

@@ -62,6 +62,7 @@ def test_proxskip_equals_a_plain_loop_that_solves_a_quadratic_game():
     assert_close(torch.cat([found["x"], found["y"]]), path[7])
 
 
+@pytest.mark.slow
 def test_proxskip_removes_the_drift_of_unequal_curvatures():
     problem = pose({"w": [0]}, lambda p, d: (d[0] * (p["w"] - d[1]) ** 2).sum() / 2, lambda i, _: [[2, -1], [6, 3]][i])
     assert train(problem, 60, 2, schedule=ProxSkip(probability=0.5))["w"].item() == pytest.approx(2, abs=1e-5)
@@ -71,6 +72,7 @@ def test_diff2_noise_scales_equal_the_worked_example():
     assert DIFF2().compute_noise_scales(2000, [1000] * 10) == pytest.approx((0.002449, 0.02191), rel=3e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [1, 3])
 def test_diff2_equals_a_plain_loop(restart):
     schedule = DIFF2(restart=restart, clip=1.5, difference_clip=2)
@@ -100,6 +102,7 @@ def make_dropout_model():
     return torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(3, 1))
 
 
+@pytest.mark.slow
 def test_both_gradients_of_a_difference_see_the_same_dropout():
     job = make_job(configure({**MODULE, "model": make_dropout_model}, 1))
     params, examples = job.task.initial(), split_batch(job.task.batch(0, 1)) * 4
@@ -149,6 +152,7 @@ def test_wafl_moves_the_inputs_of_a_linear_loss_by_the_closed_form():
     assert_close(train(problem, 1, 2, schedule={"name": "wafl", "every": 1})["w"], tensor([1, -2]) - 0.1 * inputs)
 
 
+@pytest.mark.slow
 def test_wafl_on_a_module_moves_the_inputs_and_not_the_targets():
     task = make_job(configure(MODULE, 1)).task
     params, (x, y) = task.initial(), task.batch(0, 1)  # the server has no batch

@@ -83,7 +83,8 @@ def momentum_of(outcome: Outcome, name: str) -> Tensor:
     raise AssertionError(name)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
+@pytest.mark.cover(23)
 @everywhere
 @pytest.mark.parametrize("rule", RULES, ids=label)
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: SubmatrixOptimizer) -> None:
@@ -107,7 +108,7 @@ def test_local_scope_depends_on_the_number_of_shards() -> None:
     assert not set(one) <= set(two)
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 2), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=label)
 def test_slices_that_were_not_chosen_move_by_weight_decay_only(mesh: MeshShape, rule: SubmatrixOptimizer) -> None:
@@ -160,7 +161,7 @@ def test_dion3_gives_rows_equal_size_once_its_variance_has_settled() -> None:
     torch.testing.assert_close(moved.norm(), size, rtol=1e-6, atol=0)
 
 
-@pytest.mark.sample(39)
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("mesh", [*MESHES, MeshShape(3, 2)], ids=str)
 @pytest.mark.parametrize("count", [1, 6])
 @pytest.mark.parametrize("shape", [(10, 7), (8, 12)])

@@ -63,7 +63,7 @@ def test_the_dense_loop_matches_the_authors_code(layerwise):
     torch.testing.assert_close(got, torch.tensor(RECORDED[layerwise], dtype=torch.float64), rtol=0, atol=1e-8)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @on_every_mesh
 @pytest.mark.parametrize(("layerwise", "averaging"), [(False, None), (False, 8), (True, 8)])
 def test_every_mesh_matches_the_dense_loop(mesh, engine, layerwise, averaging):
@@ -76,6 +76,7 @@ def test_every_mesh_matches_the_dense_loop(mesh, engine, layerwise, averaging):
     assert sorted(sent, reverse=True) == [("all_reduce", "shards", size) for size in sizes if "shards" in mesh]
 
 
+@pytest.mark.slow
 def test_pipeline_stages_share_one_step_size():
     assert_same(run_params(DOG, {"stages": 2, "shards": 2}, schedule="pipeline"), dense_dog(*make_problem(), STEPS)[0])
 
@@ -87,6 +88,7 @@ def test_an_outer_optimizer_takes_norms_over_the_model():
     assert_same(got, dense_dog(*make_problem(), STEPS)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "mesh"), [("async_server", {"replicas": 2}), ("async_pipeline", {"stages": 2, "shards": 2})]
 )

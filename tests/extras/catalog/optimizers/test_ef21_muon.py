@@ -74,7 +74,8 @@ def judged(rule: EF21Muon, parameter: Parameter, mesh: MeshShape) -> Tensor:
     )
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover(14)
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: EF21Muon) -> None:
@@ -94,7 +95,7 @@ LOSSLESS = {
 }
 
 
-@pytest.mark.sample(13)
+@pytest.mark.slow(quick=13)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(4, 1), MeshShape(2, 2)], ids=str)
 @pytest.mark.parametrize("rule", LOSSLESS.values(), ids=LOSSLESS)
 def test_without_loss_it_is_muon(rule: EF21Muon, mesh: MeshShape) -> None:
@@ -139,7 +140,8 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.sample(11)
+@pytest.mark.slow
+@pytest.mark.cover(30)
 @pytest.mark.parametrize("mesh", [MeshShape(4, 1), MeshShape(2, 4), MeshShape(3, 1)], ids=str)
 @pytest.mark.parametrize("rule", EXCHANGES.values(), ids=EXCHANGES)
 def test_the_estimate_is_the_mean_of_the_workers_own_at_all_times(rule: EF21Muon, mesh: MeshShape) -> None:
@@ -150,7 +152,8 @@ def test_the_estimate_is_the_mean_of_the_workers_own_at_all_times(rule: EF21Muon
         assert all(torch.equal(one, state.estimate[0]) for one in state.estimate)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(5)
 @pytest.mark.parametrize("rule", EXCHANGES.values(), ids=EXCHANGES)
 def test_drivers_draw_the_same_noise(rule: EF21Muon) -> None:
     """Also where the server's codec draws; and replicas end with the same bits."""
@@ -162,6 +165,7 @@ def test_drivers_draw_the_same_noise(rule: EF21Muon) -> None:
             assert torch.equal(trained.parameters[name], one.results[0].parameters[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [RULES["topk"], RULES["rank"], RULES["signs by owners"]], ids=["topk", "rank", "sign"])
 def test_estimates_catch_up_with_gradients_that_stay(rule: EF21Muon) -> None:
     """EF21's point: the differences shrink, so the error of compressing them does."""
@@ -230,7 +234,8 @@ BYTES = {
 }
 
 
-@pytest.mark.sample(15)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(4, 1), MeshShape(2, 2), MeshShape(3, 1)], ids=str)
 @pytest.mark.parametrize("name", BYTES)

@@ -26,6 +26,7 @@ from tests.training.optimizers.harness import (
 from tests.training.optimizers.references_muon import PARAMETERS, iterated
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(
     "rule",
@@ -53,7 +54,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: Muon
     )
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["owner", "gather"])
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 def test_sends_what_muon_sends_in_every_period_th_step_and_nothing_between(mesh: MeshShape, form: str) -> None:

@@ -27,7 +27,8 @@ from tests.training.optimizers.harness import (
 from tests.training.optimizers.references_muon import PARAMETERS, iterated
 
 
-@pytest.mark.sample(10)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @everywhere
 @pytest.mark.parametrize("form", ["owner", "gather"])
 @pytest.mark.parametrize("rescale", ["exact", "shard"])

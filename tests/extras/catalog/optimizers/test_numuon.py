@@ -65,7 +65,8 @@ class JudgedPairs:
         return references_muon.krylov_pairs(m, k, start, krylov.iterations)
 
 
-@pytest.mark.sample(14)
+@pytest.mark.slow
+@pytest.mark.cover(22)
 @everywhere
 @pytest.mark.parametrize("kind", RULES)
 def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, kind: str) -> None:

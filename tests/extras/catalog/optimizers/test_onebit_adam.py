@@ -71,8 +71,8 @@ RULES = [
 ]
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=lambda r: f"{r.codec} after {r.warmup_steps}")
 def test_update_matches_the_dense_reference(driver: Driver, mesh: MeshShape, rule: OneBitAdam) -> None:
@@ -156,7 +156,7 @@ def length(parameter: Parameter, mesh: MeshShape) -> int:
     return ceil(parameter.shape[0] / mesh.shards) * torch.Size(parameter.shape[1:]).numel()
 
 
-@pytest.mark.sample(6)
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [*MESHES, MeshShape(3, 1)], ids=str)
 def test_bytes_are_dense_in_warmup_and_one_bit_afterwards(driver: Driver, mesh: MeshShape) -> None:
@@ -201,7 +201,8 @@ def test_elements_without_warmup_gradient_stay_frozen(mesh: MeshShape) -> None:
     torch.testing.assert_close(got, judged(rule, PARAMETERS[0], mesh, late), rtol=0, atol=1e-10)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
+@pytest.mark.cover(8)
 @pytest.mark.parametrize("codec", [name for name in FIXED_LENGTH_NAMES if name != "qsdp"])
 def test_momentum_codecs_give_finite_results_equal_across_drivers(codec: str) -> None:
     """Not QSDP's lattice, which makes numbers of zeros (see its docstring)."""

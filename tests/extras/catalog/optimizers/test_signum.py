@@ -30,7 +30,8 @@ def sparse(name: str, step: int, worker: int) -> torch.Tensor:
     return value * (random_gradient(PARAMETERS)(name, 99, 0) > 0)
 
 
-@pytest.mark.sample(17)
+@pytest.mark.slow
+@pytest.mark.cover("pairs")
 @everywhere
 @pytest.mark.parametrize("sign_of_zero", [0, 1])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])

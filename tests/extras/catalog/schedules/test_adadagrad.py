@@ -58,8 +58,8 @@ def train_plainly(run):
     return params, sizes
 
 
+@pytest.mark.slow
 @pytest.mark.cover(1)
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("test", ["norm", "inner_product", "augmented"])
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(2, 1), (1, 2), (2, 2)], ids=str)
@@ -88,6 +88,7 @@ def test_requested_batch_size_matches_the_reference_implementation(test, expecte
     assert run.reports[0]["requested_batch_size"] == pytest.approx(expected, rel=1e-10)
 
 
+@pytest.mark.slow
 def test_noiseless_gradients_keep_the_batch_size_and_equal_sync_training():
     common = {"workload": TEACHER | {"noise": 0.0}, "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2}}
     run = Trained(adaptive((2, 2), {"test": "augmented"}, steps=2, clip_grad_norm=0.1, **common))

@@ -41,6 +41,7 @@ def list_pushes(chosen):
 
 
 # Made by DelayedNesterovOptimizer(lr=0.7, beta=0.9) in src/halos/opt.py of utnslab/halos at 4b5bf73, in float64.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "share", "expected"),
     [
@@ -58,7 +59,7 @@ def test_delayed_nesterov_matches_halos(size, share, expected):
     assert state.params.tolist() == pytest.approx(expected, rel=1e-14)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dynamic", [False, True])
 def test_the_naive_baseline_matches_torch_optimizers_in_the_same_order(dynamic):
     schedule = {"every": 3, "outer": {"buffer_size": 1, "lr": 0.3}, "dynamic_updates": dynamic}
@@ -92,6 +93,7 @@ def test_the_naive_baseline_matches_torch_optimizers_in_the_same_order(dynamic):
     assert [row["train_loss"] for row in found.reports] == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -128,6 +130,7 @@ def test_dynamic_updates_follow_the_speeds():
     assert sum(map(sum, lengths)) == 4 * 16
 
 
+@pytest.mark.slow
 def test_a_straggler_trace_counts_local_steps(tmp_path):
     (tmp_path / "trace.csv").write_text("step,worker,slowness\n5,0,11\n")
     compute = {"stragglers": {"name": "trace", "path": str(tmp_path / "trace.csv")}}
@@ -138,7 +141,8 @@ def test_a_straggler_trace_counts_local_steps(tmp_path):
     assert (seconds[1].diff() / seconds[0].diff()).tolist() == pytest.approx([1, 1, 1, 1, 11, 1], rel=1e-4)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
+@pytest.mark.cover(5)
 @pytest.mark.parametrize(("steps", "every"), [(7, 2), (3, 100)])
 @pytest.mark.parametrize("server", [0, 1])
 @pytest.mark.parametrize("collectives", ["ring", "gloo"])

@@ -61,6 +61,7 @@ def go(tmp_path: Path) -> Any:
     return lambda chosen: tables(run(chosen, out=tmp_path / "run", progress=False))
 
 
+@pytest.mark.slow
 def test_updates_come_in_the_order_of_time(go: Any) -> None:
     """Worker 1 pushes at 1, 2, 3, ... seconds, worker 2 every 10/3 seconds."""
     steps, _, notes, _ = go(scenario(speeds={2: 0.3}))
@@ -72,6 +73,7 @@ def test_updates_come_in_the_order_of_time(go: Any) -> None:
     assert [row["simulated_seconds"] for row in steps] == pytest.approx(seconds, rel=1e-9)
 
 
+@pytest.mark.slow
 def test_a_slow_worker_makes_fewer_updates_on_older_parameters(go: Any) -> None:
     steps, _, notes, _ = go(scenario(5, 40, {4: 0.23}, network={"bandwidth": "1Mbit/s", "latency": "1ms"}))
     made = Counter(row["worker"] for row in notes)
@@ -85,7 +87,7 @@ def test_a_slow_worker_makes_fewer_updates_on_older_parameters(go: Any) -> None:
     assert all(row["compute_seconds"] >= 0 and row["exposed_comm_seconds"] >= 0 for row in steps)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(("workers", "steps"), [(3, 10), (2, 4), (5, 1), (6, 3)])
 @pytest.mark.parametrize(("up", "down"), [("fp64", "fp64"), ("bf16", "fp32")])
 def test_bytes_are_one_gradient_up_and_one_model_down_per_push(
@@ -127,7 +129,7 @@ def replay(chosen: Scenario, notes: list[tuple[int, int]]) -> dict[str, Tensor]:
     return versions[-1]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", ["none", "inverse_sqrt"])
 @pytest.mark.parametrize(("workers", "speeds"), [(3, {2: 0.3}), (4, {1: 0.7, 3: 0.4})])
 def test_parameters_are_those_of_the_same_updates_by_hand(weight: str, workers: int, speeds: dict[int, float]) -> None:
@@ -154,6 +156,7 @@ FEATURES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_training_features_equal_a_plain_loop(feature: str) -> None:
     chosen = scenario(3, 6, {2: 0.4}, **{"optimizer": {"name": "sgd", "lr": 0.05}, **FEATURES[feature]})
@@ -211,7 +214,7 @@ def test_stale_gradients_weigh_less_on_request(go: Any) -> None:
     assert steps[3]["lr"] == pytest.approx(0.025)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 5])
 def test_more_bandwidth_is_never_slower_among_equals(workers: int) -> None:
     """No law for unequal workers: there another order of updates can make a given number of them end later."""

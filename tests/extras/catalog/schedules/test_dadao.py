@@ -74,7 +74,7 @@ def train_dense(chosen, process):
     return final, split(final.mean(0))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("replicas", "shards", "graph"), [(4, 1, {"edges": PATHS}), (3, 2, {"graph": "star"}), (1, 1, {})]
 )
@@ -110,6 +110,7 @@ def test_heterogeneous_replicas_all_reach_the_optimum(tmp_path):
     assert third < min(second / 10, 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "replicas", "chi_1", "chi_2"),
     [("ring", 9, 9 / (2 - 2 * math.cos(2 * math.pi / 9)), 4), ("complete", 6, 2.5, 2.5), ("star", 5, 4, 2)],

@@ -50,7 +50,7 @@ def train_by_hand(chosen):
     ("switches", "shards"),
     [({}, 1), ({"normalize": False}, 2), ({"rescale": False, "weighting": "uniform"}, 1)],
 )
-@pytest.mark.sample(1)
+@pytest.mark.slow
 def test_all_paths_match_a_plain_loop_and_are_saved(switches, shards, tmp_path, monkeypatch):
     monkeypatch.setattr("simdist._src.models.workload.Task.shard_sizes", lambda self, count: SIZES)
     chosen = scenario(DIPACO | switches, shards=shards, steps=4)
@@ -66,6 +66,7 @@ def test_all_paths_match_a_plain_loop_and_are_saved(switches, shards, tmp_path, 
     assert count_bytes(finished, "outer_sync") == {2: sent, 4: sent}
 
 
+@pytest.mark.slow
 def test_one_path_is_diloco():
     diloco = {"name": "diloco", "every": 2, "membership": []}
     assert_close(*(trained(scenario(x, 3, steps=5)).params for x in (DIPACO | {"experts": [1, 1]}, diloco)))

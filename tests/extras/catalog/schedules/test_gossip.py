@@ -64,6 +64,7 @@ def matrix(settings: Gossip, replicas: int, step: int) -> Any:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("replicas", [2, 4, 8])
 def test_weights_keep_the_mean(graph: Any, replicas: int) -> None:
@@ -148,7 +149,7 @@ def test_parameters_are_those_of_a_plain_loop(schedule: dict[str, Any], shards: 
         torch.testing.assert_close(x, expected[name], rtol=0, atol=1e-12)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "edges"), [("ring", 8), ("complete", 12), ("star", 6), ("exponential", 4)])
 def test_a_round_sends_the_model_once_over_every_edge(tmp_path: Path, graph: str, edges: int) -> None:
     steps, every = 4, 2
@@ -159,7 +160,8 @@ def test_a_round_sends_the_model_once_over_every_edge(tmp_path: Path, graph: str
     assert [row["step"] for row in ledger] == [step for step in (2, 4) for _ in range(edges)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(3)
 @pytest.mark.parametrize(
     ("schedule", "replicas", "shards"),
     [
@@ -182,6 +184,7 @@ def test_any_graph_and_method_equals_a_plain_loop(schedule: dict[str, Any], repl
     torch.testing.assert_close(trained(chosen).params, by_hand(chosen), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_only_adapt_then_combine_on_the_complete_graph_is_data_parallel_sgd() -> None:
     expected = trained(scenario(workload=NONLINEAR, schedule={"name": "every_step"}, engine={"lockstep": False})).params
     for order, equal in (("adapt_combine", True), ("combine_adapt", False)):
@@ -189,6 +192,7 @@ def test_only_adapt_then_combine_on_the_complete_graph_is_data_parallel_sgd() ->
         assert all(torch.allclose(x, expected[name], rtol=0, atol=1e-12) for name, x in found.items()) == equal
 
 
+@pytest.mark.slow
 def test_bytes_follow_the_drawn_graphs_in_the_run_and_in_its_plan(tmp_path: Path) -> None:
     chosen = scenario(5, steps=9, schedule={"name": "single_merge", "every": 2, "edge_probability": 0.4})
     found = simdist.run(chosen, tmp_path / "run", progress=False)

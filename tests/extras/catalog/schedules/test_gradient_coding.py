@@ -104,6 +104,7 @@ def test_loads_equal_the_formulas_of_the_papers():
     assert [GradientCoding(stragglers=8).build_scheme(20).load, *sequential] == pytest.approx([0.45, 0.2, 27 / 380])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "rounds"),
     [
@@ -158,6 +159,7 @@ def test_assignments_equal_those_of_the_public_simulation(settings):
             assert word in ("-", "".join(map(str, digits)))
 
 
+@pytest.mark.cover(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_the_gradient_is_exact_under_stragglers(form, train):
@@ -174,6 +176,7 @@ def test_the_fractional_code_is_bitwise_independent_of_the_network_and_the_strag
     assert train(other).summary["params_sha256"] == train(configure({"code": "fractional"})).summary["params_sha256"]
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "vectors"), [("cyclic", 1), ("selective_repeat", 1), ("multiplexed", 2)])
 def test_bytes_and_compute_equal_the_closed_form(form, vectors, train):

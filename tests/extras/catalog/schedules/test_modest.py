@@ -49,7 +49,7 @@ def test_the_order_is_that_of_the_authors_code():
     assert [order_by_hash(range(6), 0, number) for number in range(1, 5)] == ORDERS
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "changes", "used"),
     [({}, {}, 3), ({"aggregators": 2}, {"shards": 2, "steps": 8}, 3), ({"success_fraction": 0.7}, {}, 2)],
@@ -59,6 +59,7 @@ def test_without_churn_it_is_fedavg_with_the_same_samples(schedule, changes, use
     assert_close(trained(chosen).params, train_fedavg(chosen, [order[:used] for order in ORDERS[:3]]))
 
 
+@pytest.mark.slow
 def test_sampling_all_replicas_equals_the_fedavg_schedule():
     # The two schedules number their batches differently, so the gradients are exact here.
     changes = {"workload": {**TEACHER, "noise": 0, "heterogeneity": 0}}
@@ -66,6 +67,7 @@ def test_sampling_all_replicas_equals_the_fedavg_schedule():
     assert_close(trained(configure(changes, 3)).params, trained(fedavg).params)
 
 
+@pytest.mark.slow
 def test_churn_changes_the_samples_bytes_and_time(tmp_path):
     membership = {"events": CHURN, "timeout": "7s"}
     chosen = configure(aggregators=2, aggregation_timeout="100s", membership=membership)
@@ -90,6 +92,7 @@ def test_a_lower_success_fraction_avoids_the_aggregation_timeout():
     assert trained(configure({"steps": 3}, success_fraction=0.7, membership=CHURN[:1])).seconds < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inactivity", "pinged"), [(1, [True, False, False]), (2, [True, True, False])])
 def test_a_crashed_replica_is_pinged_until_it_counts_as_inactive(inactivity, pinged):
     handovers = build(configure(inactivity=inactivity, membership=events((2, 4, "crash")))).plan.handovers
@@ -116,6 +119,7 @@ def test_training_continues_after_four_in_five_replicas_crash(tmp_path):
     assert steps.val_loss.dropna().is_monotonic_decreasing
 
 
+@pytest.mark.slow
 def test_drift_and_loss_cover_only_the_replicas_with_the_model(tmp_path):
     chosen = configure({"steps": 2, "evaluation": {"of": "both"}})
     task, last = build_task(chosen), run(chosen, tmp_path / "run").steps.iloc[-1]
@@ -127,6 +131,7 @@ def test_drift_and_loss_cover_only_the_replicas_with_the_model(tmp_path):
     assert (last.val_loss, last.val_loss_each) == pytest.approx((losses[0], sum(losses[1:]) / 3))
 
 
+@pytest.mark.slow
 def test_resuming_with_other_events_is_rejected(tmp_path):
     (path := tmp_path / "events.csv").write_text("step,replica,event\n2,5,crash\n")
     chosen = configure(membership=str(path))
@@ -150,6 +155,7 @@ def test_impossible_settings_are_rejected_before_training(schedule, key):
         build(configure(**schedule))
 
 
+@pytest.mark.slow
 def test_an_omniscient_attack_sees_the_honest_participants(tmp_path):
     # Replicas 1, 4 and 5 train, and the first cancels the gradients of the other two.
     attack = {"name": "inner_product", "workers": 2, "scale": 2}
@@ -157,6 +163,7 @@ def test_an_omniscient_attack_sees_the_honest_participants(tmp_path):
     assert_close(run(chosen, tmp_path / "run").parameters, build_task(chosen).initial())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["modest", "fedavg"])
 @pytest.mark.parametrize("optimizer", ["dog", "sgd"])
 def test_restarting_dog_in_each_round_gives_a_warning(name, optimizer):

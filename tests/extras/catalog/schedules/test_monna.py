@@ -69,6 +69,7 @@ def test_the_reference_rule_equals_byzfl(rank):
     assert average_nearest(UNTIED, rank, 2).tolist() == pytest.approx(BYZFL[rank], abs=1e-8)
 
 
+@pytest.mark.cover(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(("shards", "workers"), [(1, 2), (2, 3)])
 @pytest.mark.parametrize("attack", ATTACKS)
@@ -86,6 +87,7 @@ def test_honest_replicas_follow_a_plain_loop_under_attack(attack, shards, worker
     assert [report["val_loss"] for report in last] == pytest.approx([float(val_loss)] * 3 * shards)
 
 
+@pytest.mark.slow
 def test_without_faulty_replicas_it_is_data_parallel_training():
     torch.testing.assert_close(trained(configure(0)).params, trained(configure(schedule="every_step")).params)
 

@@ -18,6 +18,7 @@ from tests.training.schedules.subgroup_runs import (
 NOLOCO = {"name": "noloco", "every": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.external
 def test_it_matches_the_authors_code():
     """``SparseOptimizerC`` of gensyn-ai/noloco at a1b4a42 with Adam(0.01), given this scenario's batches and groups."""
@@ -26,6 +27,7 @@ def test_it_matches_the_authors_code():
     assert trained(scenario(NOLOCO, optimizer=adam)).params["bias"].tolist() == pytest.approx(expected, abs=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "shards"), [(3, 1), pytest.param(5, 2, marks=pytest.mark.slow)])
 def test_an_odd_number_of_replicas_matches_a_plain_loop(replicas, shards, tmp_path):
     chosen = scenario(NOLOCO | {"pull": 0.4}, replicas, shards, steps=6)
@@ -61,6 +63,7 @@ def test_every_pair_of_replicas_meets():
     assert len({tuple(group) for groups in rounds for group in groups}) == 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["median", "majority_vote"])
 def test_a_replica_keeps_its_aggregators_momentum_between_rounds(name):
     diloco = {"name": "diloco", "every": 2, "outer": {"momentum": 0.5, "nesterov": False}}

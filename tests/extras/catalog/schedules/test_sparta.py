@@ -20,7 +20,7 @@ def build_program(**settings):
     return chosen.schedule.program(build_job(chosen, build_task(chosen)))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("selector", ["random", "rotation"])
 def test_sparta_is_the_plain_loop(selector):
     program, seen = build_program(fraction=0.3, selector=selector), {}
@@ -37,11 +37,13 @@ def test_sparta_is_the_plain_loop(selector):
     close(trained.params, run_torch(trained, lambda p: torch.optim.SGD(p, 0.01), None, exchange))
 
 
+@pytest.mark.slow
 def test_exchanging_everything_is_synchronous_sgd():
     sparta = train({"name": "sparta", "fraction": 1}, (2, 2), optimizer=SGD)
     close(sparta.params, Trained(scenario((2, 2), workload=TEACHER, steps=7, optimizer=SGD)).params)
 
 
+@pytest.mark.slow
 def test_without_exchanges_sparta_diloco_is_diloco():
     sparta = train({"name": "sparta", "every": 100, "diloco": {"every": 3}})
     close(sparta.params, train({"name": "diloco", "every": 3}).params, 0)
@@ -56,6 +58,7 @@ def test_an_exchange_sends_values_only_and_an_outer_step_replaces_it():
     assert sent == [2 * 8 * count for count in (16, 16, SIZE, 16)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fraction", "exchanges"), [(0.1, 10), (0.3, 4), (1, 1)])
 def test_each_rotation_covers_every_parameter(fraction, exchanges):
     program = build_program(fraction=fraction, selector="rotation")
@@ -66,6 +69,7 @@ def test_each_rotation_covers_every_parameter(fraction, exchanges):
     assert not first.equal(second)
 
 
+@pytest.mark.slow
 def test_random_subsets_are_uniform():
     program = build_program(fraction=0.2)
     subsets = [program.subsets.select(exchange, CPU) for exchange in range(2000)]

@@ -36,6 +36,7 @@ def test_epsilon_matches_known_values():
     assert deltas[0] < 1e-5 < deltas[1]
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
@@ -69,7 +70,7 @@ def test_the_accountant_covers_the_most_exposed_example(changes, tmp_path, monke
     assert "at delta 1e-05" in capsys.readouterr().out
 
 
-@pytest.mark.sample(3)
+@pytest.mark.slow(quick=3)
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
@@ -101,6 +102,7 @@ def test_no_epsilon_where_it_does_not_apply(changes, cause):
     assert any(entry["reason"] in note for note in job.notes)
 
 
+@pytest.mark.slow
 def test_independent_noise_survives_compression():
     scenario = configure(wire={"grads": "int8"}, compression={"replicas": "powersgd"})
     assert find_obstacle(scenario, make_job(scenario)) is None

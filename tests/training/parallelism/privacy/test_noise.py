@@ -33,6 +33,7 @@ def mix(graph, replicas=4):
     return mixing_matrix(GraphSettings(graph=graph), replicas)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", NOISES, ids=str)
 def test_drawn_noise_has_the_covariance_and_the_privacy_of_independent_noise(noise):
     streams = weigh(noise, mix("star"))
@@ -60,6 +61,7 @@ def test_decor_adds_the_laplacian_and_cancels_in_the_mean():
     assert float(to_covariance(streams).sum()) == pytest.approx(5 * own**2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "star", "exponential", "complete"])
 def test_optimized_covariances_leave_less_noise_after_mixing(graph):
     mixing = mix(graph, 8)

@@ -70,7 +70,7 @@ def test_central_noise_under_hsdp_equals_opacus(train, monkeypatch):
     torch.testing.assert_close(train(**changes).parameters, dict(model.state_dict()), rtol=0, atol=1e-12)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("vectorized", [True, False])
 @pytest.mark.parametrize("workload", [TEACHER, TEXT], ids=["teacher", "text"])
 def test_built_in_gradients_equal_a_plain_loop(workload, vectorized):
@@ -86,6 +86,7 @@ def test_built_in_gradients_equal_a_plain_loop(workload, vectorized):
     torch.testing.assert_close(torch.cat([found[name].flatten() for name in params]), expected, rtol=0, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_without_clipping_and_noise_it_is_ordinary_training(train):
     private = train(accumulate=2, privacy={"clip": 1e9, "noise_multiplier": 0, "sampling": "replacement"})
     ordinary = train(accumulate=2, privacy=None)
@@ -111,7 +112,7 @@ def test_a_batch_with_strings_is_split():
 
 
 @pytest.mark.slow
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_engines_resume_and_plan_agree(family, train):
     changes = {"workload": DROPOUT, "overlap": "fsdp", **FAMILIES[family]}
@@ -130,6 +131,7 @@ def test_ray_equals_inline(train, cluster):
     assert_same_run(train(**changes, engine={"name": "ray", "actors": 2}), train(**changes))
 
 
+@pytest.mark.slow
 def test_the_cost_is_a_second_backward_pass_and_the_noise(train):
     device = {"device": "custom", "peak_flops": 1e6, "mfu": 1.0}
     changes = {"workload": TEACHER, "mesh": {"shards": 2}, "compute": device, "steps": 1}

@@ -16,7 +16,7 @@ STAGEWISE = {"async_mesh", "async_pipeline", "sentinel", "sparta", "streaming_di
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["^diloco", "gossip", "lookahead", "single_merge"])
+@pytest.mark.cover(1, ids=["^diloco", "gossip", "lookahead", "single_merge"])
 @pytest.mark.parametrize("name", [n for n in CASES if schedules.get(n).supports_stages and n not in REJECTING])
 def test_a_frozen_stage_trains_as_planned_and_as_the_whole_model(name, tmp_path):
     def train(stages):

@@ -48,8 +48,8 @@ SAME_AS_UNSTAGED = {
 }
 
 
-@pytest.mark.limit(6)
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
+@pytest.mark.cover(2)
 @pytest.mark.parametrize(("name", "order"), list(zip(SAME_AS_UNSTAGED, itertools.cycle(ORDERS), strict=False)))
 def test_training_equals_that_of_the_unstaged_model(name, order, tmp_path):
     settings = {"accumulate": 3, **SAME_AS_UNSTAGED[name]}
@@ -70,6 +70,7 @@ def test_mixed_precision_sends_and_computes_in_the_narrow_dtype(tmp_path):
     assert staged.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("reshards", [False, True])
 @pytest.mark.parametrize("order", ORDERS)
@@ -92,7 +93,7 @@ def test_bytes_equal_the_closed_form_in_runs_and_plans(order, reshards, tmp_path
     assert estimate.times[-1].simulated_seconds == run.summary["simulated_seconds"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("direction", ["activations", "activation_grads"])
 def test_a_codec_at_the_boundary_loses_information(direction, tmp_path):
     settings = {"steps": 1, "mesh": {"stages": 2}}
@@ -130,6 +131,7 @@ def test_messages_queue_on_a_slow_link_while_latency_overlaps():
     assert plan_equal_stages("gpipe", stages, micros, network=network).step_seconds == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "expected"), [("gpipe", "FFFFFBBBBB"), ("1f1b", "FFFBFBFBBB")])
 def test_forward_and_backward_order_matches_the_schedule(order, expected):
     log = plan_equal_stages(order, 4, 5).recording
@@ -137,6 +139,7 @@ def test_forward_and_backward_order_matches_the_schedule(order, expected):
     assert "".join(op.purpose[0].upper() for op in ops if op.purpose != "optimizer") == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "expected"), [("gpipe", [5, 5, 5, 5]), ("1f1b", [4, 3, 2, 1])])
 def test_stages_keep_the_graphs_of_the_micro_batches_in_flight(order, expected, tmp_path, monkeypatch):
     record, alive, peak = stage_module.record_pass, [0] * 4, [0] * 4
@@ -171,6 +174,7 @@ def test_planned_activation_memory_equals_the_closed_form(order, in_flight):
     assert last_forward.activations + saved[-1] == in_flight * sum(saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_the_default_split_minimizes_the_slowest_stage(seed):
     flops = torch.randint(1, 50, (8,), generator=torch.Generator().manual_seed(seed)).tolist()
@@ -185,6 +189,7 @@ def test_the_default_split_minimizes_the_slowest_stage(seed):
         assert slowest(starts) == min(map(slowest, itertools.combinations(range(1, 8), count - 1)))
 
 
+@pytest.mark.slow
 def test_named_split_points_assign_every_parameter_once():
     scenario = configure(workload=TIED, mesh={"stages": 3, "split_at": ["blocks.0", "blocks.3"]})
     job = build_job(scenario, task := build_task(scenario))

@@ -21,6 +21,7 @@ def train(name, *changes):
     return simdist.run(load_scenario(str(SCENARIOS / f"{name}.py"), list(changes)), progress=False)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("name", "weights", "clients", "extra"),
     [

@@ -41,6 +41,7 @@ def train(*args, **kwargs):
     return simdist.run(configure(*args, **kwargs), progress=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "rank", "columns"), [(7, 3, 5), (2, 4, 6), (6, 4, 3)])
 @pytest.mark.parametrize("scale", [0, 1])
 def test_refactoring_keeps_the_product_and_makes_a_orthonormal(rows, rank, columns, scale):
@@ -80,6 +81,7 @@ def test_fedsvd_equals_a_plain_loop(refresh_every):
     torch.testing.assert_close(run.parameters[A].abs(), a.abs(), rtol=0, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_never_refreshing_is_ffa_lora():
     never, ffa = train(refresh_every=0), train({"model": build_model_with_frozen_a}, name="fedavg")
     assert never.summary["params_sha256"] == ffa.summary["params_sha256"]

@@ -107,7 +107,8 @@ def train_plainly(name, slots, weights):
     return server
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover(4)
 @pytest.mark.parametrize(("weighting", "shards"), [("samples", 1), ("uniform", 2)])
 @pytest.mark.parametrize("name", ["fedavg", "fedprox", "scaffold", "fedspeed", "delta_sgd"])
 def test_a_method_equals_its_plain_loop(name, weighting, shards):
@@ -117,7 +118,7 @@ def test_a_method_equals_its_plain_loop(name, weighting, shards):
 
 
 @pytest.mark.external
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "settings"),
     [
@@ -141,7 +142,7 @@ def test_a_robust_server_withstands_an_attacking_client(attack):
     assert median.summary["final_val_loss"] < 1.5 * honest < mean.summary["final_val_loss"]
 
 
-@pytest.mark.limit(2)
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "settings", "converges"),
@@ -159,6 +160,7 @@ def test_the_step_size_of_delta_sgd_stays_below_the_inverse_curvature():
     assert run.steps.lr.iloc[1] <= 1 / CURVATURES.min()
 
 
+@pytest.mark.slow
 def test_a_round_takes_a_download_and_a_slower_upload():
     network = {
         "topology": "client-server",

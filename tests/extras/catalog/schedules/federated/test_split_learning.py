@@ -90,6 +90,7 @@ def compute_gradients(params, batch, layers=(0, 1, 2)):
     return dict(zip(leaves, torch.autograd.grad(F.mse_loss(x, batch[1]), list(leaves.values())), strict=True))
 
 
+@pytest.mark.cover(3)
 @pytest.mark.parametrize("shape", [{}, U_SHAPE], ids=["plain", "U"])
 @pytest.mark.parametrize("clients", [1, 2])
 def test_relay_equals_centralized_training_on_each_client_in_turn(shape, clients):
@@ -104,6 +105,7 @@ def test_relay_equals_centralized_training_on_each_client_in_turn(shape, clients
     torch.testing.assert_close(run.parameters, {k: x.data for k, x in params.items()}, rtol=0, atol=1e-14)
 
 
+@pytest.mark.cover(2)
 @pytest.mark.parametrize("schedule", [{}, U_SHAPE, {**U_SHAPE, "local_loss_steps": 1}], ids=["plain", "U", "local"])
 def test_splitfed_v2_equals_a_plain_loop(schedule):
     run = train(**schedule)
@@ -129,7 +131,7 @@ ADAMW = {"optimizer": {"name": "adamw", "lr": 0.01}}
 SHARDED = {"accumulate": 2, "mesh": {"replicas": 3, "shards": 2, "reshard_after_forward": True}}
 
 
-@pytest.mark.limit(3)
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("model", "changes", "schedule"),
     [
@@ -150,6 +152,7 @@ def test_splitfed_v1_equals_fedavg(model, changes, schedule):
         assert split.steps[column].tolist() == pytest.approx(whole.steps[column].tolist(), nan_ok=True, abs=1e-12)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("model", "schedule", "forward", "backward", "layers"),
     [

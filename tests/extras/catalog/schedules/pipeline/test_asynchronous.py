@@ -76,8 +76,8 @@ def float64_scalars():
     torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow
+@pytest.mark.cover("values")
 @pytest.mark.parametrize("stash", [True, False])
 @pytest.mark.parametrize(("micros", "tied"), [(1, False), (1, True), (2, True)])
 def test_training_matches_a_reference_loop_with_delayed_weights(micros, tied, stash, tmp_path, float64_scalars):
@@ -96,6 +96,7 @@ def test_the_corrections_depend_on_each_stages_delay(tmp_path, float64_scalars):
     assert_close(run.parameters, expected)
 
 
+@pytest.mark.slow
 def test_one_stage_equals_synchronous_nadam(tmp_path):
     runs = [
         train(tmp_path, workload=TEACHER, optimizer=NADAM, schedule=name) for name in ("async_pipeline", "every_step")
@@ -103,7 +104,7 @@ def test_one_stage_equals_synchronous_nadam(tmp_path):
     assert runs[0].summary["params_sha256"] == runs[1].summary["params_sha256"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("micros", [1, 2, 4])
 def test_the_recorded_delays_equal_the_formula(micros, tmp_path):
     settings = {"workload": TEACHER, "mesh": {"stages": 4}, "accumulate": micros, "diagnostics": {"every": 1}}
@@ -141,7 +142,7 @@ def train_mesh(tmp_path, steps=6, **schedule):
     return train(tmp_path, steps=steps, workload=TEACHER, mesh={"replicas": 2}, schedule=schedule)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("correction", ["ema", "weight_update", "avg"])
 def test_delayed_averaging_matches_a_reference_loop(correction, tmp_path):
     steps, delay = 12, 2
@@ -168,6 +169,7 @@ def test_delayed_averaging_matches_a_reference_loop(correction, tmp_path):
     assert_close(run.parameters, unflatten(w.mean(0)))
 
 
+@pytest.mark.slow
 def test_async_mesh_without_delay_reduces_to_sparta_and_ddp(tmp_path):
     settings = {"steps": 6, "workload": TEACHER, "mesh": {"replicas": 2}}
     sparta = train(tmp_path, **settings, schedule={"name": "sparta", "fraction": 0.3, "selector": "rotation"})
@@ -175,6 +177,7 @@ def test_async_mesh_without_delay_reduces_to_sparta_and_ddp(tmp_path):
     assert_close(train_mesh(tmp_path, delay=0, fraction=1).parameters, train(tmp_path, **settings).parameters)
 
 
+@pytest.mark.slow
 def test_one_replica_equals_the_asynchronous_pipeline(tmp_path):
     settings = {"steps": 4, "workload": TEACHER, "mesh": {"stages": 2}}
     first, second = (train(tmp_path, schedule=name, **settings) for name in ("async_mesh", "async_pipeline"))
@@ -182,6 +185,7 @@ def test_one_replica_equals_the_asynchronous_pipeline(tmp_path):
     assert sum_bytes(first, "outer_sync") == 0
 
 
+@pytest.mark.slow
 def test_the_correction_removes_the_lag_under_a_constant_drift(tmp_path, monkeypatch):
     monkeypatch.setattr(TeacherTask, "loss", lambda self, params, batch: sum(x.sum() for x in params.values()))
     initial = build_task(configure(workload=TEACHER)).initial()["matrices.0"]
@@ -193,6 +197,7 @@ def test_the_correction_removes_the_lag_under_a_constant_drift(tmp_path, monkeyp
     assert (moved["avg"] < 5 * 0.1).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 4])
 def test_a_link_that_is_too_slow_stalls_the_stages(delay):
     """An exchange takes one second."""
@@ -216,6 +221,7 @@ def test_correction_rate_decays_to_its_final_value():
     assert rates == pytest.approx([0.5, 0.5, 0.255, 0.01])
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_saved_when_its_step_ends_together_with_later_ones(tmp_path):
     # The exchange of step 4 is merged in step 8, so steps 4 to 7 end at once.
     settings = {

@@ -83,7 +83,7 @@ def test_a_worker_that_sends_zeros_is_banned_and_the_loss_recovers(train_sentine
     assert abs(protected - clean) < 0.05 < unprotected - clean
 
 
-@pytest.mark.exhaustive
+@pytest.mark.cover(0)
 @pytest.mark.slow
 def test_without_the_downstream_skip_honest_workers_are_flagged(train):
     """The cascade needs an honest stage that passes the substituted activations on to another verifier."""
@@ -93,6 +93,7 @@ def test_without_the_downstream_skip_honest_workers_are_flagged(train):
     assert 0 < flags[0] < flags[1]  # an honest worker can be flagged by chance in either run
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"skip_downstream": False}, {"verify": False}], ids=str)
 def test_bytes_equal_the_closed_form_and_the_plan(options, train):

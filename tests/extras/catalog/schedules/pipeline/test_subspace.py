@@ -67,6 +67,7 @@ def test_activations_are_reconstructed_throughout_training(train, errors):
     assert max(errors) < 1e-6
 
 
+@pytest.mark.slow
 def test_the_reconstruction_error_grows_without_the_projection(train, errors, monkeypatch):
     async def skip(self, worker, local):
         return {}
@@ -77,6 +78,7 @@ def test_the_reconstruction_error_grows_without_the_projection(train, errors, mo
     assert first < 1e-12 < 1e-3 < second < third
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "optimizer", "mesh", "engine"),
@@ -95,7 +97,7 @@ def test_stages_train_the_same_model_as_one_stage(train, workload, optimizer, me
     assert measure_written_rank(staged, 0, 1) == RANK
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mesh", "constrained"),
     [({}, 2), ({"stages": 3}, 2), *(({"stages": 2, "split_at": [f"blocks.{i}"]}, i) for i in (0, 1))],
@@ -106,6 +108,7 @@ def test_only_blocks_before_the_last_boundary_are_constrained(train, errors, mes
     assert max(errors, default=0) < 1e-12
 
 
+@pytest.mark.slow
 def test_full_rank_equals_the_plain_pipeline(train):
     full, plain = train(schedule={"name": "subspace", "rank": WIDTH}), train(schedule={"name": "pipeline"})
     torch.testing.assert_close(full.parameters, plain.parameters, rtol=0, atol=1e-10)

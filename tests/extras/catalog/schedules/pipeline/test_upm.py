@@ -49,6 +49,7 @@ def stored(monkeypatch):
     return stored
 
 
+@pytest.mark.cover(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "epsilon", "changes"),
@@ -97,6 +98,7 @@ MUON = {"name": "muon", "lr": 0.02, "auxiliary": {"lr": 1e-30}}
 TORCH_SGD = {"name": "torch.optim:SGD", "lr": 0.1, "momentum": 0.9, "runs_on": "gathered"}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [MUON, TORCH_SGD])
 def test_orthogonal_morphs_do_not_change_training_with_an_equivariant_optimizer(train, optimizer):
