@@ -86,7 +86,7 @@ def test_a_run_on_three_meshes_resumes_retimes_and_reports(call, tmp_path, first
         resume(killed, 8)
         same_run(killed, moved)
 
-    assert call("retime", moved, "--set", "network.bandwidth=3Mbit/s")[0] == 0
+    assert call("retime", moved, "--set", "network.bandwidth=3Mbit/s", "--timeline")[0] == 0
     retimed = moved / "retimed" / "bandwidth=3Mbit-s"
     for table in ("steps.parquet", "ledger.parquet"):
         assert rows(retimed, table) == rows(faster, table)

@@ -50,7 +50,7 @@ def run_study(address: str | None, options: list[str]) -> dict[str, Any]:
     seconds = count_child_seconds() - before
     summaries = [json.loads(file.read_bytes()) for file in sorted(Path("study").rglob("runs/*/summary.json"))]
     digest = hashlib.sha256("".join(summary["params_sha256"] for summary in summaries).encode())
-    for file in sorted(Path("study").rglob("figures/*.svg")):
+    for file in sorted(Path("study").rglob("figures/*.png")):
         digest.update(file.read_bytes())
     losses = [summary["final_val_loss"] for summary in summaries]
     return {"driver_cpu_seconds": seconds, "losses": losses, "params_sha256": digest.hexdigest()}

@@ -82,7 +82,7 @@ def test_a_retiming_on_a_node_writes_the_same_files(node, tmp_path, names_file):
     (tmp_path / "slow.csv").write_text("step,worker,slowness\n1,0,2\n")
     over = {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]}
     over |= {"compute.stragglers": [{"name": "trace", "path": str(tmp_path / "slow.csv")}]} if names_file else {}
-    expected = retime_run(run, over, brief=True)
+    expected = retime_run(run, over)
     (expected.folders[0] / "mine.txt").write_text("a user's file")
     before = read(run)
     (expected.folders[0] / "steps.parquet").unlink()

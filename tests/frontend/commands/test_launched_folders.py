@@ -96,7 +96,7 @@ def read_result(call: Call, *arguments: Any) -> Any:
 )
 def test_retiming_equals_a_fresh_launch(launch: Launch, settings: dict[str, Any]) -> None:
     run, fresh = simdist.load(launch("a")), read_run(launch("b", settings=settings))
-    [retimed] = run.retime(settings)
+    [retimed] = run.retime(settings, timeline=True)
     assert {**retimed.summary, "wall_seconds": 0} == {**fresh.summary, "wall_seconds": 0}
     assert retimed.summary["step_seconds"] > read_run(Path("runs/a")).summary["step_seconds"]
     assert (retimed.folder / "trace.json").read_text() == (fresh.path / "trace.json").read_text()

@@ -44,7 +44,7 @@ def replace_plans(monkeypatch):
     monkeypatch.setattr(real_size, "compare_plans", compare_plans)
     monkeypatch.setattr(real_size, "add_larger_batch", lambda comparison, *_: comparison)
     monkeypatch.setattr(real_size_report, "plot_real_size", lambda comparison: None)
-    monkeypatch.setattr(real_size_report, "render_figures", lambda drawn: {drawn[0].name: {"svg": b"", "pdf": b""}})
+    monkeypatch.setattr(real_size_report, "render_for_page", lambda drawn, *_: ({}, {drawn[0].name: ""}))
 
 
 @pytest.fixture

@@ -293,8 +293,7 @@ def check_downloads(page, comparison, folder):
     assert b"validation loss 1.5" in download("#race", "SVG")
     assert not page.is_visible("#time_vs_bandwidth")  # it looks like the chart
     page.click("#static summary")
-    for kind in ("svg", "pdf"):
-        assert download("#time_vs_bandwidth", kind) == (folder / "figures" / f"time_vs_bandwidth.{kind}").read_bytes()
+    assert b"<dc:title>simdist</dc:title>" in download("#time_vs_bandwidth", "SVG")
     for figure in ("#race", "#time_vs_bandwidth"):
         assert download(figure, "PNG").startswith(b"\x89PNG")
 

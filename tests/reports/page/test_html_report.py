@@ -32,7 +32,8 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     assert page == tmp_path / "sweep" / "report.html"
     assert text.count('src="data:image/svg+xml;base64,') == 11
     assert not re.search("https?:", text)
-    assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md", ".tex"}
+    files = {path.name for path in (page.parent / "figures").iterdir()}
+    assert files == {"time_vs_bandwidth.png", "loss_vs_time.png", "tables.md", "paper_table.tex"}
     for words in ("Dion", "validation loss", "Limits of simulated time", " network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
 
@@ -51,7 +52,7 @@ def test_differing_settings_have_their_own_columns_until_there_are_too_many() ->
 @pytest.fixture
 def unpainted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Figures are made, but not written, which takes most of the time."""
-    monkeypatch.setattr(reports, "render_figure", lambda figure: dict.fromkeys(("png", "svg", "pdf"), b""))
+    monkeypatch.setattr(reports, "render_figure", lambda figure, formats: dict.fromkeys(formats, b""))
 
 
 @pytest.mark.slow

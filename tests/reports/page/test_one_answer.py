@@ -175,9 +175,7 @@ def test_a_report_leaves_no_figure_of_an_earlier_target(write_run, tmp_path, mon
     write_run("a", retimed=RATES)
     write_run("b", optimizer="dion", floor=1.3, sent=1e5, retimed=RATES)
     report_command([tmp_path], None)
-    shared = tmp_path / "figures" / "shared_time_vs_bandwidth.svg"
-    assert shared.read_bytes() == shared.with_name("time_vs_bandwidth.svg").read_bytes()
-    shutil.copy(shared, shared.with_name("mine.svg"))
+    figure = tmp_path / "figures" / "time_vs_bandwidth.png"
+    mine = shutil.copy(figure, figure.with_name("loss_vs_bandwidth.png"))  # the page has this figure, but no file
     report_command([tmp_path], None, target=0.5)
-    assert {file.stem for file in shared.parent.glob("*_vs_bandwidth.svg")} == {"loss_vs_bandwidth"}  # needs no target
-    assert shared.with_name("mine.svg").exists()
+    assert [*figure.parent.glob("*_vs_bandwidth.*")] == [mine]

@@ -36,7 +36,7 @@ def blank(name):
     return ReportFigure(name, name, "", figure)
 
 
-@pytest.mark.parametrize("failing", ["report.html", "tables.md", "loss_vs_steps.pdf", "methods.csv"])
+@pytest.mark.parametrize("failing", ["report.html", "tables.md", "loss_vs_steps.png", "methods.csv"])
 def test_a_full_disk_leaves_the_earlier_report(write_run, tmp_path, monkeypatch, failing):
     monkeypatch.setattr(html_report, "draw_all", lambda *_: [blank("loss_vs_steps")])
     run, out = write_run(), tmp_path / "out"
@@ -57,9 +57,11 @@ def test_a_full_disk_leaves_the_earlier_report(write_run, tmp_path, monkeypatch,
 
 def test_earlier_figures_go_and_the_users_stay(write_run, tmp_path, monkeypatch):
     run, out = write_run(), tmp_path / "out"
-    monkeypatch.setattr(html_report, "draw_all", lambda *_: [blank("accuracy_vs_steps")])
+    monkeypatch.setattr(
+        html_report, "draw_all", lambda *_: [blank("loss_vs_steps"), blank("accuracy_vs_steps"), blank("time_split")]
+    )
     report_command([run], out)
-    html_report.write_figures([blank("pareto")], out)
+    html_report.write_figures([blank("pareto"), blank("accuracy_vs_steps")], out)
     own = {"figures/copy.svg": read(out)["figures/pareto.svg"], "figures/time_split.png": b"", "figures/a/b": b""}
     (out / "figures/a").mkdir()
     for path, data in locate(out, {**own, "figures/bandwidths.md": b""}).items():

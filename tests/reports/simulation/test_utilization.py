@@ -402,7 +402,7 @@ def test_the_report_prints_draws_and_saves_the_tables(
         (cells,) = shown.texts
         assert all(f">{text}</td>" in page for text in cells)
         assert f"| AdamW | {' | '.join(cells[1:])} |" in told
-    assert (figures / "computing_vs_bandwidth.png").exists()
+    assert '<figure id="computing_vs_bandwidth"' in page
     with (figures / "utilisation.csv").open() as file:
         lines = list(csv.DictReader(file))
     rates = {float(line["compute_utilisation"]): line["bandwidth_bit_per_second"] for line in lines}

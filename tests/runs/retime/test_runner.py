@@ -14,7 +14,6 @@ import pytest
 
 from simdist._src.base.files.yaml_io import dump_yaml, parse_yaml
 from simdist._src.frontend.commands.cli import app
-from simdist._src.runs.retime.runner import MAX_TRACED_NETWORKS, retime_run
 from simdist._src.runs.runner import run
 from simdist._src.runs.scenario import Scenario
 from simdist._src.runs.scenario.loading import override
@@ -105,7 +104,7 @@ def same(retimed: Path, full: Path) -> None:
 def check(folders: Folders, chosen: Scenario, changes: dict[str, Any]) -> None:
     out = folders.fresh()
     options = [f"--set={key}={value}" for key, value in changes.items()]
-    assert simdist("retime", folders.run(chosen), *options, "--out", out) == 0
+    assert simdist("retime", folders.run(chosen), *options, "--timeline", "--out", out) == 0
     (retimed,) = out.iterdir()
     same(retimed, folders.run(override(chosen, changes)))
 
@@ -207,23 +206,12 @@ def test_without_out_the_run_folder_takes_them(folders: Folders, tmp_path: Path)
     assert (copy / "steps.parquet").read_bytes() == before
 
 
-def test_traces_can_be_left_out(folders: Folders) -> None:
+def test_timelines_are_written_on_request(folders: Folders) -> None:
     run = folders.run(scenario("adamw", STAR))
-    for traces in (False, True):
+    for options in ([], ["--timeline"]):
         out = folders.fresh()
-        retime_run(run, {"network.bandwidth": ["1Mbit/s"]}, target=out, traces=traces)
-        assert len(list(out.glob("*/trace.json"))) == traces
-
-
-@pytest.mark.slow
-def test_many_networks_at_once_get_no_time_line_each(folders: Folders, capsys: pytest.CaptureFixture[str]) -> None:
-    run = folders.run(scenario("adamw", STAR))
-    for count in (MAX_TRACED_NETWORKS, MAX_TRACED_NETWORKS + 1):
-        out = folders.fresh()
-        over = ",".join(f"{mega}Mbit/s" for mega in range(1, count + 1))
-        assert simdist("retime", run, "--over", f"network.bandwidth={over}", "--out", out) == 0
-        assert len(list(out.glob("*/trace.json"))) == (count if count <= MAX_TRACED_NETWORKS else 0)
-        assert ("No trace.json" in capsys.readouterr().out) == (count > MAX_TRACED_NETWORKS)
+        assert simdist("retime", run, "network.bandwidth=1Mbit/s,2Mbit/s", *options, "--out", out) == 0
+        assert len(list(out.glob("*/trace.json"))) == 2 * len(options)
 
 
 @pytest.mark.slow

@@ -65,9 +65,9 @@ def test_every_mixture_is_reported_as_what_it_is(
     # figures are made, but writing them takes ten times as long; those of all endings are laid out, too
     files = dict.fromkeys(("png", "svg", "pdf"), b"")
     if len(endings) <= 2:
-        monkeypatch.setattr(reports, "render_figure", lambda figure: files)
+        monkeypatch.setattr(reports, "render_figure", lambda figure, formats: files)
     else:
-        monkeypatch.setattr(reports, "render_figure", lambda figure: figure.draw_without_rendering() or files)
+        monkeypatch.setattr(reports, "render_figure", lambda figure, formats: figure.draw_without_rendering() or files)
     for at, ending in enumerate(endings):
         ended(f"method{at}", ending)
     comparison = compare([tmp_path])

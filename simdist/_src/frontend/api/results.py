@@ -396,7 +396,9 @@ def describe_request(runs: Sequence[Run]) -> dict[str, Any]:
     return {"retime": runs[0]._retime, "requested": retimed, "given": runs[0]._given}
 
 
-def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
+def retime(
+    runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, *, timeline: bool = False, **network: Any
+) -> Study:
     """Simulate the timing of recorded runs under every combination of the given settings, without training.
 
     The times equal those of a full run with the same settings.
@@ -406,6 +408,7 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     Args:
         runs: a run, a study, or a folder that contains runs.
         settings: dotted ``network``, ``compute`` and ``overlap`` keys, each with a value or a list of values.
+        timeline: whether to write each network's ``trace.json``, for Perfetto.
         network: ``sites``, ``gpus_per_site``, ``link`` and ``cluster`` as for :func:`simdist.run`, and ``network`` keys
             without their prefix.
 
@@ -437,7 +440,8 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
         is_kept = run.record.diverged and len(selected) > 1
         [folder] = [run._training_folder] if is_kept else find_finished_runs(run._training_folder)
         with block_scenario_imports([to_plain_data(over, KINDS), run.record.scenario if run._trusted else None]):
-            retimed += [_load_retimed(run, place, over) for place in retime_run(folder, over, sites=placement).folders]
+            results = retime_run(folder, over, sites=placement, timeline=timeline)
+            retimed += [_load_retimed(run, place, over) for place in results.folders]
     return Study(retimed)
 
 

@@ -22,6 +22,7 @@ from simdist._src.reports.compare.comparison import compare
 from simdist._src.reports.compare.planned_studies import StudyPlan
 from simdist._src.reports.compare.real_size import RealSizeComparison
 from simdist._src.reports.figures.print_width import parse_figure_width
+from simdist._src.reports.page.html_report import choose_format
 from simdist._src.reports.page.real_size_report import (
     FIGURE,
     SCENARIO,
@@ -77,7 +78,7 @@ def real_size_command(
         comparison = compare_at_size(study, cluster, given, tokens, trusted)
     tables = select_tables(list_real_size_tables(comparison), chosen or "all")
     page = write_real_size_report(comparison, folder, inches, export_csv(tables, csv))
-    figure = shown(folder / "figures" / f"{FIGURE}.png")
+    figure = shown(folder / "figures" / f"{FIGURE}.{choose_format(inches)}")
     if latex:
         print(f"% \\usepackage{{booktabs}}\n{tables[0].latex()}")
     elif chosen is not None:
@@ -99,7 +100,8 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool, figure_width:
     scenarios = [cluster.to_dict(), *(run.scenario for run in measured.runs)]
     with caching_recordings(not any(map(find_references, scenarios))):
         comparison = compare_at_size(measured, cluster, planned.given, planned.tokens, trusted=True)
-    page = write_real_size_report(comparison, folder, parse_figure_width(figure_width, "--figure-width"))
+    inches = parse_figure_width(figure_width, "--figure-width")
+    page = write_real_size_report(comparison, folder, inches)
     if verbose:
         print_comparison(comparison)
         print_notes(comparison.notes)
@@ -108,7 +110,8 @@ def answer_command(planned: StudyPlan, study: Path, verbose: bool, figure_width:
     show_tables([build_answer_table(comparison)])
     print("", *map(wrap, [*comparison.omissions, comparison.extrapolation]), sep="\n")
     print(f"Scenario: {folder / SCENARIO}\nReport: {page}")
-    files = {"scenario": folder / SCENARIO, "figure": folder / "figures" / f"{FIGURE}.png", "report": page}
+    figure = folder / "figures" / f"{FIGURE}.{choose_format(inches)}"
+    files = {"scenario": folder / SCENARIO, "figure": figure, "report": page}
     return comparison.to_dict() | {name: str(path) for name, path in files.items()}
 
 

@@ -38,6 +38,7 @@ def retime_command(
     shown: Callable[[Path], str] = str,
     sites: SiteOptions = NO_SITES,
     trusted: Any = (),
+    timeline: bool = False,
 ) -> dict[str, Any]:
     """Retime a run or sweep at each combination of the values in ``over``, print a table, and return its data.
 
@@ -46,6 +47,7 @@ def retime_command(
         shown: formats a path for display.
         sites: the sites on which to place the workers.
         trusted: the settings, as plain data, with which this process has trained the run.
+        timeline: whether to write each network's ``trace.json``.
 
     Raises:
         InputError: if a key affects more than timing, or the folder contains no run.
@@ -70,7 +72,7 @@ def retime_command(
     grid = {**{key: [value] for key, value in fixed.items()}, **varied}
     with block_scenario_imports([fixed, varied, trusted]), show_progress_bars():
         retimed = [
-            retime_run(run, grid, out, explained=len(runs) == 1, sites=sites, finds_bottlenecks=True)
+            retime_run(run, grid, out, explained=len(runs) == 1, sites=sites, finds_bottlenecks=True, timeline=timeline)
             for run in (track(runs, "Retiming") if len(runs) > 1 else runs)
         ]
     if fixed:

@@ -63,8 +63,6 @@ from simdist._src.runs.storage.stored_mesh import has_pipeline
 
 __all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "draw_selected", "save_figure"]
 
-#: A released second name of ``time_vs_bandwidth``, for a target that the methods share.
-SHARED_FIGURE = "shared_time_vs_bandwidth"
 _NO_LOSS = "no loss was recorded (a plan needs --losses; a script needs simdist.log or --loss-pattern)"
 _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
@@ -98,8 +96,6 @@ def draw_selected(
     """
     with drawing_for_width(width):
         found = {name: FIGURE_BUILDERS[name](comparison) for name in names if name in FIGURE_BUILDERS}
-        if SHARED_FIGURE in names:
-            found[SHARED_FIGURE] = replace(FIGURE_BUILDERS["time_vs_bandwidth"](comparison), name=SHARED_FIGURE)
         if "computing_vs_bandwidth" in names:
             found["computing_vs_bandwidth"] = _limit(partial(_utilization, used=tabulate()))(comparison)
         # The names of these depend on the runs.

@@ -41,6 +41,8 @@ P = ParamSpec("P")
 
 WIDTH = 6.2  # inches; about 800 pixels at DPI
 DPI = 130
+#: The formats of a figure that is saved on request.
+FORMATS = ("png", "svg", "pdf")
 GRAY = "#555555"
 LINE_HEIGHT = 0.17  # height of a text line in inches
 #: for targets, bounds and crossovers: no method is drawn thin, solid and gray
@@ -398,19 +400,25 @@ def marker_spacing(points: int) -> tuple[int, int]:
 
 
 @with_style
-def render_figure(figure: Figure, metadata: Mapping[str, Any] | None = None) -> dict[str, bytes]:
-    """Return a figure's ``png``, ``svg`` and ``pdf`` files, without timestamps so that they are reproducible."""
-    files = {kind: BytesIO() for kind in ("png", "svg", "pdf")}
-    own = metadata or {}
+def render_figure(
+    figure: Figure, metadata: Mapping[str, Any] | None = None, formats: Sequence[str] = FORMATS
+) -> dict[str, bytes]:
+    """Return a figure's files by format, without timestamps so that they are reproducible."""
+    options: dict[str, dict[str, Any]] = {
+        "png": {"Software": None},
+        "svg": {"Date": None, "Creator": "simdist"},
+        "pdf": {"CreationDate": None, "Creator": "simdist"},
+    }
+    files = {suffix: BytesIO() for suffix in formats}
     with warnings.catch_warnings():
         # characters missing from the font are drawn as boxes
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
-        figure.savefig(files["png"], format="png", dpi=max(DPI, figure.dpi), metadata={"Software": None, **own})
-        # Reuse the PNG's layout. "none" would leave a placeholder engine, for which savefig draws the figure twice.
-        figure.set_layout_engine(None)
-        figure.savefig(files["svg"], format="svg", metadata={"Date": None, "Creator": "simdist", **own})
-        figure.savefig(files["pdf"], format="pdf", metadata={"CreationDate": None, "Creator": "simdist", **own})
-    return {kind: file.getvalue() for kind, file in files.items()}
+        for suffix, file in files.items():
+            dpi = max(DPI, figure.dpi) if suffix == "png" else None
+            figure.savefig(file, format=suffix, dpi=dpi, metadata={**options[suffix], **(metadata or {})})
+            # Reuse this layout. "none" would leave a placeholder engine, for which savefig draws the figure twice.
+            figure.set_layout_engine(None)
+    return {suffix: file.getvalue() for suffix, file in files.items()}
 
 
 def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:

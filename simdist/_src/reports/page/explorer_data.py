@@ -368,5 +368,8 @@ def _step_breakdown(run: Run, comparison: Comparison) -> dict[str, Any]:
     bandwidth = rate_label(run.bandwidth) if run.bandwidth else "the configured link rates"
     if comparison.alignment:  # no trace is simulated in memory
         bandwidth += ", with the run's own timing settings"
-    trace = summarize_trace(run.timed_path / "trace.json", skip_first=run.launched)
+    file = run.timed_path / "trace.json"
+    if run.timed_path != run.path and not file.exists():
+        return {"ledger": rows, "bandwidth": bandwidth, "missing": "For a timeline, retime with --timeline."}
+    trace = summarize_trace(file, skip_first=run.launched)
     return {"ledger": rows, "bandwidth": bandwidth, **trace}

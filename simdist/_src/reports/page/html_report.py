@@ -6,8 +6,9 @@ import base64
 import gc
 import gzip
 import math
+import operator
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import distribution
@@ -31,10 +32,10 @@ from simdist._src.reports.compare.second_size import find_second_size
 from simdist._src.reports.compare.target_stops import choose_target_stops
 from simdist._src.reports.compare.timings import list_bandwidths
 from simdist._src.reports.compare.winners import winners_hold
-from simdist._src.reports.figures.comparison import SHARED_FIGURE, ReportFigure, draw_all
+from simdist._src.reports.figures.comparison import ReportFigure, draw_all
 from simdist._src.reports.figures.fastest_ranges import get_range_color
 from simdist._src.reports.figures.scaling import SCALING_FIGURES
-from simdist._src.reports.figures.style import assign_styles, render_figure
+from simdist._src.reports.figures.style import FORMATS, assign_styles, render_figure
 from simdist._src.reports.page.experiment_summary import define_labels, describe_experiment, describe_latency
 from simdist._src.reports.page.explorer_data import (
     REPLACED_FIGURES,
@@ -105,8 +106,9 @@ _LEAD_FIGURES = (
     "loss_vs_steps",
     "time_split",
 )
+#: These figures get a file too, as does the one on the first screen. The page has all figures.
+_SAVED_FIGURES = ("time_vs_bandwidth", "time_at_two_sizes", "multiplier_vs_rungs", "time_vs_workers", "loss_vs_time")
 _MAX_SETTING_COLUMNS = 6
-_Rendered = Mapping[str, Mapping[str, bytes]]
 
 
 @disable_full_gc()
@@ -117,7 +119,7 @@ def write_report(
     figure_width: float | None = None,
     exports: Mapping[Path, bytes] = {},
 ) -> Path:
-    """Write ``report.html`` and ``figures/`` (with its tables) to a folder; return the report's path.
+    """Write ``report.html`` and ``figures/``, with the main figures and the tables, to a folder; return the report's path.
 
     With several rungs, the page shows the largest, and links to those of the others in ``rungs/NAME``.
 
@@ -142,20 +144,23 @@ def _build_files(
     """Return the contents of one page, its tables and its figures."""
     used = used or UtilizationTable([], {})
     figures = draw_all(comparison, used, figure_width)
-    rendered = render_figures(figures)
-    files = name_figure_files(rendered, folder)
-    if comparison.baseline_target and "time_vs_bandwidth" in rendered:
-        files |= name_figure_files({SHARED_FIGURE: rendered["time_vs_bandwidth"]}, folder)
+    drawn = [figure.name for figure in figures if figure.figure is not None]
+    lead = next((name for name in _LEAD_FIGURES if name in drawn), None)
+    saved = {name: choose_format(figure_width) for name in drawn if name == lead or name in _SAVED_FIGURES}
+    files, images = render_for_page(figures, saved, folder)
     tables = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
     texts = {"tables.md": "\n".join(tables), **(used.format_files() if used.rows else {})}
     texts[LATEX_FILE] = f"% \\usepackage{{booktabs}}\n{format_main_table(comparison)}"
     files |= {folder / FIGURES / name: text.encode() for name, text in texts.items()}
-    return files | {folder / PAGE: _render(comparison, used, figures, embed_figures(rendered), folder).encode()}
+    return files | {folder / PAGE: _render(comparison, used, figures, images, lead, saved, folder).encode()}
 
 
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
-    """Write only these figures to a report's folder, and return their PNG files. Raise InputError if that fails."""
-    files = name_figure_files(render_figures(figures), folder)
+    """Write these figures in all formats to a report's folder, and return their PNG files, or raise InputError."""
+    rendered = _render_figures(figures, lambda name: FORMATS)
+    files = {
+        _locate_figure(folder, name, suffix): data for name, own in rendered.items() for suffix, data in own.items()
+    }
     add_figures(folder, files)
     return [path for path in files if path.suffix == ".png"]
 
@@ -273,26 +278,36 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def render_figures(figures: Sequence[ReportFigure]) -> _Rendered:
-    """Return the contents of the drawn figures' files, by name and suffix."""
-    drawn = {one.name: one.figure for one in figures if one.figure is not None}
-    return dict(zip(drawn, map_calls(render_figure, [*drawn.values()], "Saving figures"), strict=True))
+def choose_format(figure_width: float | None) -> str:
+    """Return the format of a report's figure files: PDF if they have a printed width, and otherwise PNG."""
+    return "png" if figure_width is None else "pdf"
 
 
-def name_figure_files(rendered: _Rendered, folder: Path) -> dict[Path, bytes]:
-    """Return the contents of rendered figures by their paths in a report's folder."""
-    return {folder / FIGURES / f"{name}.{kind}": data for name, own in rendered.items() for kind, data in own.items()}
+def render_for_page(
+    figures: Sequence[ReportFigure], saved: Mapping[str, str], folder: Path
+) -> tuple[dict[Path, bytes], dict[str, str]]:
+    """Return the files of the ``saved`` figures by path, and every drawn figure as an SVG data URL by name.
+
+    Args:
+        saved: the format of each figure that gets a file in the report's ``folder``.
+    """
+    rendered = _render_figures(figures, lambda name: [saved[name], "svg"] if name in saved else ["svg"])
+    files = {_locate_figure(folder, name, suffix): rendered[name][suffix] for name, suffix in saved.items()}
+    texts = {name: base64.b64encode(contents["svg"]).decode("ascii") for name, contents in rendered.items()}
+    return files, {name: f"data:image/svg+xml;base64,{text}" for name, text in texts.items()}
 
 
-def embed_figures(rendered: _Rendered) -> dict[str, dict[str, str]]:
-    """Return the ``svg`` and ``pdf`` of rendered figures as data URLs, for a self-contained page."""
-    return {
-        name: {
-            suffix: f"data:{kind};base64,{base64.b64encode(files[suffix]).decode('ascii')}"
-            for suffix, kind in (("svg", "image/svg+xml"), ("pdf", "application/pdf"))
-        }
-        for name, files in rendered.items()
-    }
+def _render_figures(
+    figures: Sequence[ReportFigure], list_formats: Callable[[str], Sequence[str]]
+) -> dict[str, dict[str, bytes]]:
+    """Return the contents of the drawn figures' files, by name and format."""
+    drawn = {figure.name: figure.figure for figure in figures if figure.figure is not None}
+    calls = [partial(render_figure, figure, formats=list_formats(name)) for name, figure in drawn.items()]
+    return dict(zip(drawn, map_calls(operator.call, calls, "Saving figures"), strict=True))
+
+
+def _locate_figure(folder: Path, name: str, suffix: str) -> Path:
+    return folder / FIGURES / f"{name}.{suffix}"
 
 
 @cache
@@ -306,7 +321,9 @@ def _render(
     comparison: Comparison,
     used: UtilizationTable,
     figures: Sequence[ReportFigure],
-    images: Mapping[str, Mapping[str, str]],
+    images: Mapping[str, str],
+    lead: str | None,
+    saved: Mapping[str, str],
     folder: Path,
 ) -> str:
     losses = choose_target_stops(comparison)
@@ -329,7 +346,8 @@ def _render(
         build_headline_table=build_headline_table,
         stops=stops,
         find_second_size=find_second_size,
-        lead=next((name for name in _LEAD_FIGURES if name in images), None),
+        lead=lead,
+        saved=saved,
         details=build_tables(comparison, used),
         figures=figures,
         images=images,

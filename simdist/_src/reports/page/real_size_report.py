@@ -19,7 +19,7 @@ from simdist._src.reports.figures.fastest_ranges import get_range_color
 from simdist._src.reports.figures.print_width import drawing_for_width, fit_to_width
 from simdist._src.reports.figures.real_size import assign_choice_styles, plot_real_size
 from simdist._src.reports.figures.report_figure import ReportFigure
-from simdist._src.reports.page.html_report import embed_figures, name_figure_files, render_figures
+from simdist._src.reports.page.html_report import choose_format, render_for_page
 from simdist._src.reports.page.report_folder import FIGURES, LATEX_FILE, PAGE, choose_report_folder, replace_report
 from simdist._src.reports.page.template_loader import load_template
 from simdist._src.reports.summary_tables.base import (
@@ -132,17 +132,19 @@ def write_real_size_report(
         fit_to_width(figure, figure_width)
     caption = f"Lower is faster. A band is the {comparison.uncertainty.name} of a method's tokens over the baseline's."
     drawn = ReportFigure(FIGURE, "Time against bandwidth", caption, figure)
-    rendered = render_figures([drawn])
+    suffix = choose_format(figure_width)
+    files, images = render_for_page([drawn], {FIGURE: suffix}, folder)
     text = load_template("real_size.html.j2").render(
         comparison=comparison,
         drawn=drawn,
-        image=embed_figures(rendered)[drawn.name]["svg"],
+        image=images[FIGURE],
+        suffix=suffix,
         tables=list_real_size_tables(comparison),
         answer_table=build_answer_table(comparison),
         scenario=comparison.scenarios and SCENARIO,
         get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
     )
-    files = {**name_figure_files(rendered, folder), folder / PAGE: text.encode()}
+    files[folder / PAGE] = text.encode()
     latex = f"% \\usepackage{{booktabs}}\n{build_real_size_table(comparison).latex()}"
     files[folder / FIGURES / LATEX_FILE] = latex.encode()
     if comparison.scenarios:

@@ -12,7 +12,8 @@ from urllib.parse import unquote
 from simdist._src.base.errors import InputError
 from simdist._src.base.files.folder_format import RUNGS_FOLDER
 from simdist._src.base.machine.locks import holds_lock
-from simdist._src.reports.figures.comparison import FIGURE_BUILDERS, SHARED_FIGURE
+from simdist._src.reports.figures.comparison import FIGURE_BUILDERS
+from simdist._src.reports.figures.style import FORMATS
 from simdist._src.runs.storage.atomic import TEMP_SUFFIX, replace_files, was_replacing
 from simdist._src.runs.storage.output_folder import lock_folder
 
@@ -28,8 +29,7 @@ _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 _PLACEHOLDER = (
     f"<!doctype html>{_GENERATOR_TAG}<p>This report was not finished. <code>simdist report</code> writes all of it."
 )
-_FIGURE_SUFFIXES = ("png", "svg", "pdf")
-_USUAL_FIGURES = (*FIGURE_BUILDERS, SHARED_FIGURE, "computing_vs_bandwidth")
+_USUAL_FIGURES = (*FIGURE_BUILDERS, "shared_time_vs_bandwidth", "computing_vs_bandwidth")
 _TABLE_FILES = (LATEX_FILE, "tables.md", "bandwidths.md", "utilisation.csv", "step_vs_bandwidth.csv")
 
 
@@ -140,13 +140,13 @@ def _find_linked_rungs(folder: Path) -> set[Path]:
 
 
 def _list_report_files(folder: Path) -> list[Path]:
-    """Return the page in ``folder``, its tables, and the figures that it shows or that ``--figure`` has added."""
+    """Return the page in ``folder``, its tables, and the figures that it has saved or that ``--figure`` has added."""
     if not (page := _read_page(folder)):
         return []
     figures = folder / FIGURES
-    names = re.findall(r'<figure id="(\w+)"', page)
-    names += [name for name in _USUAL_FIGURES if _is_own_figure(figures / f"{name}.svg")]
-    files = [*_TABLE_FILES, *(f"{name}.{suffix}" for name in names for suffix in _FIGURE_SUFFIXES)]
+    known = dict.fromkeys([*re.findall(r'<figure id="(\w+)"', page), *_USUAL_FIGURES])
+    added = [f"{name}.{suffix}" for name in known if _is_own_figure(figures / f"{name}.svg") for suffix in FORMATS]
+    files = [*_TABLE_FILES, *re.findall(r'<figure id="\w+" data-saved="(\w+\.\w+)"', page), *added]
     return [folder / PAGE, *(figures / name for name in files if (figures / name).is_file())]
 
 

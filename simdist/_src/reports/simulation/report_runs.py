@@ -95,7 +95,8 @@ def _copy_run(run: Run, copy: Path, sites: SiteOptions, fixed: Mapping[str, Any]
     """Write the results that a run would have had on the sites, without its parameters, and return notes."""
     copy.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory() as scratch:
-        result = retime_run(run.path, {key: [value] for key, value in fixed.items()}, Path(scratch), sites=sites)
+        over = {key: [value] for key, value in fixed.items()}
+        result = retime_run(run.path, over, Path(scratch), sites=sites, timeline=True)
         [retimed] = result.folders
         for file in (*run.path.iterdir(), *retimed.iterdir()):
             if file.suffix in _RESULT_SUFFIXES and file.name != "network.yaml" and file.is_file():

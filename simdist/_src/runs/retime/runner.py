@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -32,7 +32,6 @@ from simdist._src.runs.scenario.link_rates import (
 from simdist._src.runs.scenario.timing_config import Conditions, check_overlap_source
 from simdist._src.runs.site_options import NO_SITES, SiteOptions, describe_sites
 from simdist._src.runs.storage.atomic import TEMP_SUFFIX, atomic_folder
-from simdist._src.runs.storage.config_diff import canonical_json
 from simdist._src.runs.storage.imported_losses import describe_estimate, describe_files
 from simdist._src.runs.storage.launched_scripts import describe_memory_shortage
 from simdist._src.runs.storage.migration.recordings import MISSING_COSTS_NOTE
@@ -42,12 +41,11 @@ from simdist._src.runs.storage.output_folder import detect_folder_kind, is_vacan
 from simdist._src.runs.storage.recorder import write_json
 from simdist._src.runs.storage.schemas import Environment, Summary, has_former_times, read_json
 from simdist._src.runs.storage.stored_mesh import BUBBLES_NOTE
-from simdist._src.runs.storage.sweep_order import read_optional_yaml
 from simdist._src.runs.sweep.grid import expand_grid
 from simdist._src.runs.timing_builders import review_backend
 
-#: Traces are written only for up to this many networks, because tracing takes longer than retiming.
-MAX_TRACED_NETWORKS = 10
+#: A pipeline's report draws its timelines, so up to this many networks get one unasked.
+MAX_PIPELINE_TIMELINES = 10
 #: Files that retiming writes. Any other file in the folder belongs to the user.
 _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.json", "summary.json"})
 #: Seconds to wait for another command that is writing to the same parent folder.
@@ -79,14 +77,13 @@ class _SettingsFormatter:
 
 
 def _write_retimed(
-    recorded: RecordedRun, priced: ReplayResult, folder: Path, settings: str, *, first: bool, brief: bool
+    recorded: RecordedRun, priced: ReplayResult, folder: Path, settings: str, *, first: bool
 ) -> dict[str, Any]:
     """Write the results of re-simulating a run on one network to ``folder``, and return their summary.
 
     Args:
         settings: the contents of ``network.yaml``.
         first: whether this is the command's first result in the parent folder, which is then checked too.
-        brief: whether to write a brief trace.
 
     Raises:
         InputError: if ``folder`` contains something other than an earlier ``simdist retime`` result.
@@ -97,7 +94,7 @@ def _write_retimed(
         recorded.steps.write(draft / "steps.parquet", priced.columns)
         priced.table.write(draft / "ledger.parquet", *priced.times)
         if priced.trace is not None:
-            priced.trace.write(draft / "trace.json", brief)
+            priced.trace.write(draft / "trace.json")
         write_json(draft / "summary.json", summary)
     return summary
 
@@ -147,14 +144,10 @@ class RetimingResults:
 
 
 def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str]:
-    """Apply :func:`retime_run` to each run, in parallel and with brief traces, and return the distinct notes.
-
-    Of the runs that differ only in their seed, the first alone gets traces.
-    """
+    """Apply :func:`retime_run` to each run in parallel, and return the distinct notes."""
     notes: list[str] = []
-    traced = {_identify_without_seed(run): run for run in reversed(runs)}
     # A retiming replaces its folder atomically, so it is safe to repeat if another process fails.
-    retime = partial(_retime_briefly, over, has_cluster(), {*traced.values()})
+    retime = partial(_retime_and_collect, over, has_cluster())
     for own, folders in map_calls(retime, runs, "Retiming", partial(_list_reads, over)):
         notes += own
         for index, (folder, files) in enumerate(folders.items()):
@@ -164,15 +157,11 @@ def retime_runs(runs: Sequence[Path], over: Mapping[str, list[Any]]) -> list[str
     return [*dict.fromkeys(notes)]
 
 
-def _identify_without_seed(run: Path) -> tuple[Path, str]:
-    return run.parent, canonical_json({**read_optional_yaml(run / "scenario.yaml"), "seed": None})
-
-
-def _retime_briefly(
-    over: Mapping[str, list[Any]], may_be_copy: bool, traced: Collection[Path], run: Path
+def _retime_and_collect(
+    over: Mapping[str, list[Any]], may_be_copy: bool, run: Path
 ) -> tuple[Sequence[str], dict[Path, dict[str, bytes]]]:
     """Return a retiming's notes and, if ``run`` may be a node's copy, the written files by folder and name."""
-    results = retime_run(run, over, brief=True, traces=run in traced)
+    results = retime_run(run, over)
     folders = results.folders if may_be_copy else ()
     files = {one: {file.name: file.read_bytes() for file in one.iterdir() if file.name in _WRITTEN} for one in folders}
     return results.notes, files
@@ -194,8 +183,7 @@ def retime_run(
     explained: bool = False,
     sites: SiteOptions = NO_SITES,
     finds_bottlenecks: bool = False,
-    brief: bool = False,
-    traces: bool = True,
+    timeline: bool = False,
 ) -> RetimingResults:
     """Re-simulate a finished run's times, without training, for every combination of values in ``over``.
 
@@ -207,8 +195,7 @@ def retime_run(
         explained: whether to add notes on where more bandwidth does not help, and on pipeline bubbles.
         sites: the sites on which to place the workers. Keys with several values in ``over`` take precedence.
         finds_bottlenecks: whether to keep what :attr:`RetimingResults.bottlenecks` needs.
-        brief: whether to write brief traces, which take about a seventh of the space.
-        traces: whether to write any.
+        timeline: whether to write each network's ``trace.json``, which takes longer than the retiming itself.
 
     Raises:
         InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
@@ -233,15 +220,15 @@ def retime_run(
             check_bandwidth_used([point.scenario for point in points], saved.network.bandwidth)
         if "network.latency" in over:
             check_latency_used([point.scenario for point in points], saved.network.latency)
-        traced = len(points) <= MAX_TRACED_NETWORKS
+        timeline = timeline or (saved.mesh.stages > 1 and len(points) <= MAX_PIPELINE_TIMELINES)
         steady_means = []
         searches = []
         rows, link_bytes, formatter = [], [], _SettingsFormatter()
         for point in track(points, "Retiming"):
-            priced = recorded.replay(point.scenario, traces and traced)
+            priced = recorded.replay(point.scenario, timeline)
             settings = formatter.format(point.scenario)
             folder = target / point.name
-            summary = _write_retimed(recorded, priced, folder, settings, first=point is points[0], brief=brief)
+            summary = _write_retimed(recorded, priced, folder, settings, first=point is points[0])
             rows.append((point.changes, summary))
             rates = get_other_rate_settings(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
@@ -280,11 +267,6 @@ def retime_run(
     notes += [f"{run.name}: {note}" for _, row in rows for note in describe_memory_shortage(row)]
     if recorded.missing_costs:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
-    if not traced:
-        notes.append(
-            f"No trace.json was written: got {len(points)} networks; traces are written for at most "
-            f"{MAX_TRACED_NETWORKS}"
-        )
     folders = [target / point.name for point in points]
     return RetimingResults(run, rows, folders, tuple(dict.fromkeys(notes)), link_bytes, steady_means, searches)
 

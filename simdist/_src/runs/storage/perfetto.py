@@ -36,8 +36,6 @@ MAX_TRACE_STEPS = 5
 #: maximum numbers of workers and links traced, to keep the timeline readable
 MAX_TRACE_WORKERS = 64
 MAX_TRACE_LINKS = 32
-#: likewise for a brief trace; the counters of the fast links, which change with every message, are half of a full one
-MAX_BRIEF_LINKS = 4
 #: name of the row that shows a worker waiting for messages
 WAIT_ROW = "waits for messages"
 #: key in ``otherData`` for each link's mean load over the traced steps, in percent of its capacity
@@ -182,19 +180,12 @@ class PerfettoTrace:
         self._no_links = reason
 
     @disable_full_gc(PLAN_THRESHOLD)
-    def write(self, path: Path, brief: bool = False) -> None:
-        """Write the collected timeline to ``path`` as JSON in Chrome's Trace Event Format.
-
-        Args:
-            brief: whether to draw only the busiest links, and only the last of the steps that have equal operations.
-                A pipeline keeps all steps, because they overlap.
-        """
-        counters, links, load = self._counter_events(MAX_BRIEF_LINKS if brief else MAX_TRACE_LINKS)
-        spans = _drop_repeated_steps(self._spans) if brief and not self._pipeline else self._spans
+    def write(self, path: Path) -> None:
+        """Write the collected timeline to ``path`` as JSON in Chrome's Trace Event Format."""
+        counters, links, load = self._counter_events()
         later = f", and up to {MAX_TRACE_STEPS} with non-blocking collectives" if self._steps > MAX_TRACE_STEPS else ""
-        later += ", without those that a later one repeats" * (len(spans) < len(self._spans))
         trace = {
-            "traceEvents": [*self._metadata_events(), *self._duration_events(spans), *counters],
+            "traceEvents": [*self._metadata_events(), *self._duration_events(), *counters],
             "displayTimeUnit": "ms",
             "otherData": {
                 "times": "simulated microseconds",
@@ -205,7 +196,7 @@ class PerfettoTrace:
                 **({"pipeline": self._pipeline} if self._pipeline else {}),
             },
         }
-        path.write_bytes(to_json(trace))  # the json module is slow, and each retimed network has a trace
+        path.write_bytes(to_json(trace))  # the json module is slow
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -228,9 +219,9 @@ class PerfettoTrace:
             yield _metadata("process_name", self._workers, 0, name="network")
             yield _metadata("process_sort_index", self._workers, 0, sort_index=self._workers)
 
-    def _duration_events(self, spans: Sequence[_Span]) -> Iterator[dict[str, Any]]:
+    def _duration_events(self) -> Iterator[dict[str, Any]]:
         rows = self._rows()
-        for row, title, args, workers, starts, ends in spans:
+        for row, title, args, workers, starts, ends in self._spans:
             tid = rows[row]
             for pid, start, end in zip(workers, starts, ends, strict=True):
                 begin = start * 1e6
@@ -244,8 +235,8 @@ class PerfettoTrace:
                     "args": args,
                 }
 
-    def _counter_events(self, most: int) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
-        """Build the trace's counter tracks, which plot the utilization of the ``most`` busiest links over time.
+    def _counter_events(self) -> tuple[list[dict[str, Any]], str, dict[str, float]]:
+        """Build the trace's counter tracks, which plot the utilization of the busiest links over time.
 
         Returns (the counter events, a caption that says how many links are shown, mean load in percent by link name).
         """
@@ -255,7 +246,7 @@ class PerfettoTrace:
         # where two steps overlap, show the higher utilization
         percent = np.max([_sample_utilization(use, seconds) for use in self._uses], axis=0)
         carried = np.diff(seconds) @ percent[:-1]
-        busiest: list[int] = np.argsort(-carried, kind="stable")[:most].tolist()
+        busiest: list[int] = np.argsort(-carried, kind="stable")[:MAX_TRACE_LINKS].tolist()
         chosen = sorted(link for link in busiest if carried[link] > 0)
         events = []
         for link in chosen:
@@ -275,16 +266,6 @@ class PerfettoTrace:
         load = np.round(carried / max(seconds[-1] - seconds[0], 1e-30), 3)
         description = f"the busiest {len(chosen)} of {busy} in use, of {len(self._links)} in all"
         return events, description, dict(zip(self._links, load.tolist(), strict=True))
-
-
-def _drop_repeated_steps(spans: Sequence[_Span]) -> list[_Span]:
-    """Return the spans without those of a step whose operations a later step repeats."""
-    titles: dict[int | None, set[str]] = {}
-    for span in spans:
-        titles.setdefault(span.args.get("step"), set()).add(span.title)
-    last_steps = {frozenset(own): step for step, own in titles.items()}
-    kept = {*last_steps.values()}
-    return [span for span in spans if span.args.get("step") in kept]
 
 
 def _sample_utilization(use: LinkUtilization, seconds: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -43,6 +43,7 @@ def retime(
     link: options.LINK = None,
     network: options.NETWORK = None,
     over: Annotated[list[str] | None, typer.Option("--over", "--retime", metavar="KEY=V1,V2,...", hidden=True)] = None,
+    timeline: Annotated[bool, typer.Option("--timeline", help="Also write each network's trace.json.")] = False,
     out: options.OUT = None,
     as_json: options.JSON = False,
 ) -> dict[str, Any]:
@@ -55,7 +56,7 @@ def retime(
     over = [*(values or []), *(over or [])]
     changes = prepend_network(network, changes, over)
     with open_results(run, print_notice) as place:
-        return retime_command(place.local_folder, changes, over, out, place.display, placement)
+        return retime_command(place.local_folder, changes, over, out, place.display, placement, timeline=timeline)
 
 
 class _PlanCommand(GroupedCommand):

@@ -34,9 +34,9 @@ function rasterize(image) {
 }
 
 addEventListener("click", ({ target }) => {
-  const { file, text, url } = target.dataset, image = target.closest("figure")?.querySelector("img");
+  const { file, text } = target.dataset, image = target.closest("figure")?.querySelector("img");
   if (text) download(file, URL.createObjectURL(new Blob([text])));
-  else if (file) download(file, url ?? (file.endsWith(".svg") ? image.src : rasterize(image)));
+  else if (file) download(file, file.endsWith(".svg") ? image.src : rasterize(image));
 });
 
 // --- the scene: what the state selects ---------------------------------------------------------------------------------
