@@ -27,9 +27,8 @@ def resolve_buckets(scenario: Scenario, folder: Path | None = None) -> tuple[Sce
     if not (chooses_buckets(scenario.overlap) and sends_buckets(scenario)):
         return scenario, ""
     try:
-        from simdist._src.extras.planner.job_buckets import (
-            plan_buckets,  # a trainer's environment may lack its requirements
-        )
+        # A trainer's environment may lack the planner's requirements.
+        from simdist._src.extras.planner.job_buckets import plan_buckets
 
         buckets = plan_buckets(scenario) or 1
         reason = "the fastest for the scenario's model and network"

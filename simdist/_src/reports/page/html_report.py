@@ -119,7 +119,7 @@ def write_report(
     figure_width: float | None = None,
     exports: Mapping[Path, bytes] = {},
 ) -> Path:
-    """Write ``report.html`` and ``figures/``, with the main figures and the tables, to a folder; return the report's path.
+    """Write ``report.html`` and ``figures/``, with the main figures and the tables, and return the page's path.
 
     With several rungs, the page shows the largest, and links to those of the others in ``rungs/NAME``.
 
@@ -158,9 +158,7 @@ def _build_files(
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
     """Write these figures in all formats to a report's folder, and return their PNG files, or raise InputError."""
     rendered = _render_figures(figures, lambda name: FORMATS)
-    files = {
-        _locate_figure(folder, name, suffix): data for name, own in rendered.items() for suffix, data in own.items()
-    }
+    files = {_locate_figure(folder, name, suffix): rendered[name][suffix] for name in rendered for suffix in FORMATS}
     add_figures(folder, files)
     return [path for path in files if path.suffix == ".png"]
 

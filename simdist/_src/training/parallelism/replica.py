@@ -149,7 +149,7 @@ class Replica(ReplicaPasses):
             gradient: An algorithm that runs extra passes, such as SAM. It overrides the algorithm in the run's config.
             peers: The worker with the replicas over which ``hook`` averages, which then skip an overflow together.
         """
-        shared = {"peers": peers} if peers else {}  # an override may lack the argument
+        shared = {"peers": peers} if peers else {}  # the documented signature of 0.10.0 lacks it
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient, **shared)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
         return await self.apply_gradients(worker, state, gradients, step, hook, pipeline)
@@ -252,15 +252,14 @@ class Replica(ReplicaPasses):
         loss, reached = summarize_losses(job, mean)
         if gradients.is_separable and hook is None:
             updater = self.layout.narrow_for_update(updater)
-        closure = {"closure": gradients.closure} if gradients.closure else {}  # an override may lack the argument
         if is_skipped(state):
             # All steps must issue the same operations, so the update runs, but not in place.
             discarding = copy(self)
             discarding.donation = None
-            await discarding.update(updater, state, reduced, reached, step, **closure)
+            await discarding.update(updater, state, reduced, reached, step, gradients.closure)
             params, rules, memories, norm = state.params, state.rules, state.memories, None
         else:
-            params, rules = await self.update(updater, state, reduced, reached, step, **closure)
+            params, rules = await self.update(updater, state, reduced, reached, step, gradients.closure)
         state = await self.advance_average(worker, state._replace(params=params, rules=rules, memories=memories), step)
         if job.measures(step):
             compressors = {key: x for key, x in memories.items() if key != STATE_KEY}

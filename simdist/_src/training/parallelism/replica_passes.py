@@ -345,8 +345,7 @@ class _StepPasses:
     ) -> tuple[Values, CompressionStates]:
         replica = self._replica
         worker = self._worker
-        scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
-        full = await replica.forward(worker, self.local, **scaled, **self._resident)
+        full = await replica.forward(worker, self.local, scales, **self._resident)
         if replica.layout.keeps_params and not self._resident:
             modified = {piece.name for piece in replica.mutable_pieces}
             self._resident["resident"] = {name: x for name, x in full.items() if name not in modified}
@@ -356,12 +355,12 @@ class _StepPasses:
         del full
         reducer = self._reducer
         for _ in range(sum(one.extra_backward_passes for one in replica.job.transforms)):
-            await reducer.backward(worker, self.local, {}, self.memories, self._step, **scaled)
+            await reducer.backward(worker, self.local, {}, self.memories, self._step, scales=scales)
             if replica.layout.secondary_shards > 1:
                 reducer = copy(reducer)
                 reducer._repeats_backward = True
         packed = self._packed if micro == micros[-1] else {}
-        return await reducer.backward(worker, self.local, packed, self.memories, self._step, **scaled)
+        return await reducer.backward(worker, self.local, packed, self.memories, self._step, scales=scales)
 
     def _make_objective(self, micros: Sequence[int]) -> Objective:
         objective = self._replica.job.objective(
